@@ -46,7 +46,7 @@ class Backlog:
         for address in self._addresses:
             table.on_status(Status(*address, takes_runs=True), self._now)
             self._owner.on_status(address, ThreadStatus(running=True, session=1), self._now)
-        header = header_of(pb.CallHeader(name="f", reply_to="client").SerializeToString())
+        header = header_of(pb.CallHeader(name="f", caller="client", reply_to="client").SerializeToString())
         for key in map(str, range(calls)):
             event = CacheEvent(key=key, is_cached=True, fetch_us=200_000)
             table.cached_keys.on_events(self._rng.choice(self._addresses)[0], [event], self._now)

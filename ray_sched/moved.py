@@ -18,18 +18,6 @@ MOVED: Final = {
     "ray_sched.client.nesting": "ray_sched.runtime.nesting",
     "ray_sched.client.remote_errors": "ray_sched.runtime.remote_errors",
     "ray_sched.cluster.own_group": "ray_sched.cluster.launch.own_group",
-    "ray_sched.core.executor": "ray_sched.core.executors.executor",
-    "ray_sched.core.executor_pool": "ray_sched.core.executors.executor_pool",
-    "ray_sched.core.executor_table": "ray_sched.core.executors.executor_table",
-    "ray_sched.core.placement": "ray_sched.core.executors",
-    "ray_sched.core.placement.executor": "ray_sched.core.executors.executor",
-    "ray_sched.core.placement.executor_pool": "ray_sched.core.executors.executor_pool",
-    "ray_sched.core.placement.executor_table": "ray_sched.core.executors.executor_table",
-    "ray_sched.core.policies": "ray_sched.core.scheduling.policies",
-    "ray_sched.core.policies.locality": "ray_sched.core.scheduling.policies.released",
-    "ray_sched.core.policies.random": "ray_sched.core.scheduling.policies.released",
-    "ray_sched.core.policies.released": "ray_sched.core.scheduling.policies.released",
-    "ray_sched.core.policies.round_robin": "ray_sched.core.scheduling.policies.released",
 }
 
 
@@ -53,3 +41,8 @@ def pickled_by_former_name(defined: T) -> T:
     sys.modules[former] = sys.modules[defined.__module__]
     defined.__module__ = former
     return defined
+
+
+def last_error_pickle(body: bytes) -> bytes:
+    """Return the pickle of a stored error. Formats 2 to 5 may have a second, exact one after the first."""
+    return body[-5 - int.from_bytes(body[-5:-1], "big") : -5] if body.endswith(b"!") else body

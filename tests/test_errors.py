@@ -7,9 +7,8 @@ from collections.abc import Callable
 import pytest
 
 import ray_sched
-from ray_sched import BadMessageError, ExecutionError, InvalidArgumentError, errors
+from ray_sched import BadMessageError, InvalidArgumentError
 from ray_sched.client.options import Options
-from ray_sched.runtime import error_pickles
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import codec
 
@@ -37,14 +36,3 @@ def test_a_malformed_message_is_no_invalid_argument() -> None:
 
 def test_both_classes_have_the_same_reply() -> None:
     assert codec.refusal(InvalidArgumentError("no")) == codec.refusal(BadMessageError("no"))
-
-
-def test_a_client_without_the_class_gets_its_base_from_a_function(monkeypatch: pytest.MonkeyPatch) -> None:
-    body = error_pickles.pickled(InvalidArgumentError("no"))
-    assert isinstance(error_pickles.unpickled(body), InvalidArgumentError)
-
-    monkeypatch.delattr(errors, "InvalidArgumentError")
-    error = error_pickles.unpickled(body)
-    assert isinstance(error, BadMessageError)
-    assert isinstance(error, ExecutionError)
-    assert str(error) == "no"

@@ -32,6 +32,7 @@ from ray_sched.wire import internal_pb2, ports, shared_pb2
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.sockets import Channels, new_context
+from ray_sched.wire.versions import PROTOCOL, UNNUMBERED, mismatch
 
 log = logging.getLogger(__name__)
 
@@ -123,6 +124,10 @@ class GossipActor:
 
     def _on_sender(self, sender: internal_pb2.Sender) -> bool:
         """Note that a native group is live. Return False if the rest of its update must be ignored."""
+        if sender.protocol != PROTOCOL:
+            reason = mismatch("this group", "that peer", sender.protocol or UNNUMBERED, sender.version)
+            self._say_once(f"peer={sender.address} is ignored: {reason}")
+            return False
         if not is_same_store(sender.store, self._store):
             if self._store.identity and sender.store.identity:
                 self._say_once(

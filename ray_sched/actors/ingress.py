@@ -192,10 +192,6 @@ class IngressActor:
         """Begin or continue the drain: see `CallHandler.drain`."""
         return self._in_loop(lambda now: self._loop.drain(now, left_s))
 
-    def drain(self) -> int | None:
-        """Drain without a grace period. The command `down` of versions up to 0.5 calls this."""
-        return self.drain_within(0.0)
-
     def stop(self) -> None:
         self._metrics.stop()
         self._loop.stop()

@@ -91,7 +91,7 @@ def _request(
 
 
 def _direct(method: str) -> Any:
-    """Create an actor method for callers with a plain Ray actor handle, as programs of version 0.2 have."""
+    """Create an actor method for callers with a handle from `ray.get_actor`."""
 
     async def call(self: SchedulerActor, *args: Any, **keywords: Any) -> Any:
         from ray_sched.cluster.handle import HandleRequest

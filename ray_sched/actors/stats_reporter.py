@@ -125,7 +125,7 @@ def _parse(request: bytes) -> tuple[str, list[Any]]:
             return name, arguments
     except (ValueError, TypeError, KeyError, RecursionError):
         pass
-    raise BadMessageError(f"this group does not support the report {request[:100]!r}: upgrade it")
+    raise BadMessageError(f"unknown report {request[:100]!r}")
 
 
 def _report(group: Group, name: str, arguments: list[Any]) -> Any:

@@ -29,7 +29,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 log = logging.getLogger(__name__)
 
 IN_PARTS: Final = "ray_sched/in-parts"
-"""`Value.shared` of a value with `parts`. No file has this name, so older executors ask for the bytes."""
+"""`Value.shared` of a value with `parts`. No file has this name."""
 STORED_BYTES: Final = 1 << 20
 """A smaller argument that has no file stays in the message: the store would cost each call a round trip."""
 SAMPLE_BYTES: Final = 64

@@ -123,7 +123,7 @@ def _is_alive(path: Path, mark: str) -> bool:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             # Remove it while it is locked, because its process may just have created it.
             (path / f".{mark}").unlink(missing_ok=True)
-    except FileNotFoundError:  # version 0.1 locks nothing
+    except FileNotFoundError:  # the mark was removed, and its process has not made it again yet
         return Path("/proc", mark.partition("-")[0]).exists()
     except BlockingIOError:
         return True
@@ -326,7 +326,7 @@ def spares_for(size: int) -> list[str]:
 
     def misfit(spare: os.DirEntry[str]) -> int:
         number = spare.name.removesuffix(SPARE).rpartition(".")[2]
-        own = int(number) if number.isdecimal() else 0  # earlier versions write no size
+        own = int(number) if number.isdecimal() else 0
         return 0 if size <= own <= MAX_OVERSIZE * size else abs(own - size)
 
     return [spare.path for spare in sorted(_spare_files(), key=misfit)]

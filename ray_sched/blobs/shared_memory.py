@@ -16,7 +16,7 @@ with contextlib.suppress(ImportError):  # as in `shared_files`
 HAS_SHARED_MEMORY: Final = hasattr(os, "eventfd")
 """Whether this system has `eventfd` and shared memory. Linux has both; macOS and Windows have neither."""
 _KEYS: Final = b"keys="
-"""The start of a `NearMark`. Those of version 0.4 are empty."""
+"""The start of a `NearMark`."""
 
 
 def shared_folder() -> Path | None:

@@ -82,8 +82,6 @@ def of_group(group: Group | RemoteGroup) -> dict[str, Any]:
         "missing_pins": policy.get("missing_pins", {}),
         "reservations": policy.get("reservations", {}),
         "supply": policy.get("supply", {}),
-        # Programs written for 0.1.0 read it. DAGs ask Ray for nothing now: executors do.
-        "demand": {},
     }
     counts = {name: number for name, number in ingress.get("counts", {}).items() if number}
     state["counts"] = {name: len(state[name]) for name in _SIZES} | counts
@@ -245,7 +243,7 @@ def _of_data_and_code(state: dict[str, Any]) -> list[_Table]:
 
 
 def _running(run: dict[str, Any]) -> str:
-    id = run.get("call", run.get("id"))  # the executors of 0.6 have only `id`
+    id = run.get("call")
     return f"{run['function']} for {run['seconds']:.1f} s" + (f" (call {id})" if id else "")
 
 

@@ -66,8 +66,7 @@ def _remote_group(named: str, keys: Path | None) -> Iterator[RemoteGroup]:
     with contextlib.closing(connection):
         if not greeting.membership.address:
             raise ConfigError(
-                f"the group on {connection.host} runs version 0.4 or earlier, or is a Cloudburst scheduler: "
-                "run this command on its head node, or upgrade it"
+                f"{connection.host} is a Cloudburst scheduler, which does not answer this command"
             )
         yield RemoteGroup(connection, REPLY_S)
 

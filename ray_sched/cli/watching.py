@@ -117,12 +117,6 @@ class AppOutput:
             while not stopping.wait(POLL_S):
                 self._show()
 
-        # The same version has added pauses and the logs of apps.
-        if not self._client.router.primary().peer.has_pauses:
-            click.echo(
-                "This group runs version 0.4 or earlier: see its output with `ray-sched logs`.", err=True
-            )
-            self._readers.remove(self._new_prints)
         self._show()
         threading.Thread(target=follow, name="app-output", daemon=True).start()
         try:

@@ -521,7 +521,6 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
         Raises:
             InvalidArgumentError: The file cannot be written.
-            RefusedError: The group runs version 0.6 or earlier.
         """
         from ray_sched.observe import timeline
 

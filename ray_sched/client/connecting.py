@@ -16,10 +16,10 @@ from ray_sched import pickling
 from ray_sched.blobs.shared_memory import keys_folder_at
 from ray_sched.client.client import Client
 from ray_sched.client.peers.capabilities import Peer
+from ray_sched.client.peers.cloudburst import peer_of
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.follower import Follower
 from ray_sched.client.peers.greeting import Greeting, greet
-from ray_sched.client.peers.older import peer_of
 from ray_sched.client.session import open_sessions
 from ray_sched.client.transport.addresses import GroupAddress, hosts_in, local_ip_for, resolve
 from ray_sched.client.transport.connection import Connection, primary_is_down
@@ -83,7 +83,7 @@ def connect(
         AccessDeniedError: The group requires different access keys, or is private to other users.
         NotRunningError: No scheduler responded within `timeout_s` seconds.
         ConfigError: `local_ip` is not an address of this machine, `keys` is not a folder of access keys, or
-            the group must be [upgraded](upgrading.md) first.
+            the group's version of ray_sched has [another protocol](upgrading.md).
 
     Example:
         ```python

@@ -210,7 +210,7 @@ class _Loop:
 
     def _count_present(self) -> int:
         with contextlib.suppress(RaySchedError):  # the calls report that
-            return self._client.count_executors().present or LEAST_AHEAD  # earlier versions name none
+            return self._client.count_executors().present or LEAST_AHEAD  # a Cloudburst scheduler names none
         return 0
 
     def _has_capacity(self, executors: int) -> bool:

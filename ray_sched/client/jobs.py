@@ -24,7 +24,7 @@ from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.replies import body_in
 from ray_sched.client.values.arguments import parse_given, store_large_values
 from ray_sched.core.slices import in_slices
-from ray_sched.errors import BadMessageError, InvalidArgumentError, RefusedError
+from ray_sched.errors import InvalidArgumentError, RefusedError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.current_call import Progress, progress_in
 from ray_sched.runtime.remote_errors import title
@@ -139,18 +139,12 @@ class JobRequests:
         self._timeout_s = timeout_s
 
     def page(self, wanted: pb.ListJobs) -> pb.JobPage:
-        """Return one page of jobs. Raises BadMessageError for a filter that is invalid, or was ignored."""
+        """Return one page of jobs. Raises BadMessageError for an invalid filter."""
         if wanted.state and wanted.state not in STATES:
             raise InvalidArgumentError(
                 f"state must be one of {', '.join(STATES)}, got {wanted.state[:100]!r}"
             )
-        page = self._ask(message_types.LIST_JOBS, wanted, pb.JobPage, "list jobs", READ_ATTEMPTS)
-        # The reply decides, not the greeting: the group may have been rolled back since then.
-        if not page.listed_at and (wanted.search or wanted.error_type or wanted.until or wanted.is_summary):
-            raise BadMessageError(
-                "this group runs version 0.5 or earlier, which cannot search or count jobs: upgrade it"
-            )
-        return page
+        return self._ask(message_types.LIST_JOBS, wanted, pb.JobPage, "list jobs", READ_ATTEMPTS)
 
     def summary(self, wanted: pb.ListJobs) -> pb.JobPage:
         """Return the counts and the groups of failures. This changes `wanted`."""
@@ -159,10 +153,9 @@ class JobRequests:
 
     def listed(self, wanted: pb.ListJobs) -> Iterator[pb.Job]:
         """Yield the jobs of all pages. This changes `wanted`."""
-        accepted_before = wanted.accepted_before or math.inf  # version 0.5 leaves this filter to its clients
         while True:
             page = self.page(wanted)
-            yield from (job for job in page.jobs if job.accepted_at < accepted_before)
+            yield from page.jobs
             if not page.next_page:
                 return
             wanted.page = page.next_page
@@ -386,9 +379,7 @@ class Jobs(StoredValues):
         if (id is None) == (schedule is None):
             raise InvalidArgumentError("run_now takes either the id of a job, or schedule=NAME")
         name = check_name("a job", id) if schedule is None else check_name("a schedule", schedule)
-        requests = self._job_requests()
-        self.router.primary().peer.require_run_now()
-        return self._future_of_job(requests.run_now(name, is_schedule=schedule is not None))
+        return self._future_of_job(self._job_requests().run_now(name, is_schedule=schedule is not None))
 
     def _cancel_jobs(self, selection: Selection, force: bool) -> builtins.list[Job]:
         jobs = [*map(job_in, self._job_requests().cancel_all(selection.message, force=force))]
@@ -546,23 +537,15 @@ class Jobs(StoredValues):
             RefusedError: The name is unknown.
             BadMessageError: The group's version does not support pausing.
         """
-        self._pause_requests().pause(check_name("a pause", name))
+        self._job_requests().pause(check_name("a pause", name))
 
     def resume(self, name: str) -> bool:
         """Resume a paused name, and return whether it was paused."""
-        return self._pause_requests().resume(check_name("a pause", name))
+        return self._job_requests().resume(check_name("a pause", name))
 
     def pauses(self) -> dict[str, int]:
         """Return a mapping from each paused name to the number of calls that it holds back."""
-        return self._pause_requests().pauses()
-
-    def _pause_requests(self) -> JobRequests:
-        requests = self._job_requests()
-        if not self.router.primary().peer.has_pauses:
-            raise BadMessageError(
-                "this group runs version 0.4 or earlier, which does not support pausing: upgrade it"
-            )
-        return requests
+        return self._job_requests().pauses()
 
     def _wait_for_own_jobs(self, timeout_s: float) -> None:
         if (wait := before_lookups.get(os.getpid())) is not None:

@@ -241,10 +241,9 @@ class Group:
         """
         deadline = time.monotonic() + timeout_s
         ingress: Any = self.handles.get(names.INGRESS)
-        has_phases = hasattr(ingress, "drain_within")  # since version 0.6; version 0.2 does not drain at all
         answer = None
-        while hasattr(ingress, "drain") and (left_s := deadline - time.monotonic()) > 0:
-            answer = answer or (ingress.drain_within.remote(left_s) if has_phases else ingress.drain.remote())
+        while ingress is not None and (left_s := deadline - time.monotonic()) > 0:
+            answer = answer or ingress.drain_within.remote(left_s)
             running = None
             try:
                 running = self._runtime.get(answer, _DRAIN_ANSWER_S)

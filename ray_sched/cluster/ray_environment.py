@@ -171,7 +171,3 @@ def variables(values: Mapping[str, str]) -> contextlib.ExitStack:
     os.environ.update(values)
     ray_internals.reread_variables()
     return restore
-
-
-def _postpone_serializers() -> None:
-    """Do nothing. The pickled actor classes of a running group of version 0.2 call this function by name."""

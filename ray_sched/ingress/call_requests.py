@@ -1,7 +1,7 @@
 """Reads the requests about calls, checks them, and gives them to the `CallOwner`.
 
-Native clients send the messages of `calls.proto`. Cloudburst clients and clients of 0.2 send a `FunctionCall`
-or a `DagCall`, which becomes the same `Call`.
+Native clients send the messages of `calls.proto`. Cloudburst clients send a `FunctionCall` or a `DagCall`,
+which becomes the same `Call`.
 
 A new call *joins* an earlier one with the same idempotency key: it shares that call's result.
 """
@@ -10,18 +10,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, NoReturn
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header, header_of
-from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.core.calls.option_rules import needs_primary
 from ray_sched.core.calls.programs import Programs, is_program
 from ray_sched.core.calls.states import Delayed, Ended
-from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.cloudburst.cloudburst_messages import CloudburstCall, split
 from ray_sched.core.jobs.input_aliases import NamedInputs
 from ray_sched.core.lifecycle.admission import Refusals
@@ -34,13 +31,12 @@ from ray_sched.errors import BadMessageError, KvsError, NoSuchDagError, NotPrima
 from ray_sched.ingress.cancellation import CancelRequests, Reached
 from ray_sched.ingress.job_handler import JobHandler, JobOutside
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
-from ray_sched.serialization.values import dumps, failure
-from ray_sched.wire import blocks, shared_pb2
+from ray_sched.serialization.values import failure
+from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import (
     ACCEPTED,
-    BATCH_CALLS,
     OK,
     Reply,
     accepted,
@@ -48,22 +44,12 @@ from ray_sched.wire.codec import (
     check_texts,
     code_of,
     parse,
-    parse_text,
     refusal,
 )
 from ray_sched.wire.message_types import NONE_OPEN
 from ray_sched.wire.sockets import check_response_address
 
 log = logging.getLogger(__name__)
-
-SCOPES: Final = {cb.RUNNING: pb.Cancellation.RUNNING, cb.STREAM: pb.Cancellation.STREAM}
-MAP_SUFFIX: Final = f"{GENERATED_MARK}several"
-"""The suffix that clients of 0.2 add to a function's name for several items of a map."""
-ONE_BY_ONE: Final = dumps(([], {}, None))
-"""The answer that makes a client of 0.2 send one call for each item: no results, errors or run time.
-
-After an error instead, the client would register the function again, and might deadlock.
-"""
 
 
 @dataclass(slots=True)
@@ -156,7 +142,7 @@ class CallRequests:
             return None
         if kept or refusals:  # the caller of a kept call may wait for nothing else
             return self._reply_to(refusals, kept or _Kept())
-        return self._accept_later(peer, "")
+        return self._accept_later(peer)
 
     def _header_of(self, batch: pb.Batch, ids: list[str], size: int, now: float) -> Header:
         """Check a batch, and return its header. `size` is that of the request. Raises BadMessageError."""
@@ -274,14 +260,11 @@ class CallRequests:
         return accepted(kept.holder_id) + joined if kept.holder_id or joined else OK.body
 
     def on_cancellation(self, body: bytes, peer: Peer, now: float) -> None:
-        message = parse(pb.Cancellation, body)
-        self._cancel(message.ids, message.scope, peer, now)
-
-    def _cancel(self, names: Iterable[str], scope: pb.Cancellation.Scope, peer: Peer, now: float) -> None:
         """Cancel calls, and reply whether one was still waiting.
 
         For a job, the reply waits for the commit.
         """
+        message = parse(pb.Cancellation, body)
 
         def on_done(reached: Reached) -> None:
             found = "" if reached else NONE_OPEN
@@ -301,12 +284,12 @@ class CallRequests:
                 self._counts["failed"] += 1
             self._reply(peer, refusal(error))
 
-        self._work.start(self.cancelling.of_names(names, scope), now, on_done, on_error)
+        self._work.start(self.cancelling.of_names(message.ids, message.scope), now, on_done, on_error)
 
     def on_credit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         credit = parse(pb.Credit, body)
         self._owner.credit(credit.id, credit.read, now)
-        return self._accept_later(peer, "")
+        return self._accept_later(peer)
 
     def on_confirmation(self, body: bytes, peer: Peer, now: float) -> AnyReply:
         confirmation = parse(pb.Confirmation, body)
@@ -355,32 +338,10 @@ class CallRequests:
         self._owner.results.release_futures(parse(pb.Release, body), now)
         return OK.body
 
-    # --- from Cloudburst programs, and clients of 0.2 ---
+    # --- from Cloudburst programs ---
 
     def on_call(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
-        call = parse(cb.FunctionCall, body)
-        if call.cancel == cb.NOT_YET:
-            self._owner.credit(call.id, call.read, now)
-            return cb.GenericResponse().SerializeToString()
-        if call.cancel:
-            scope = SCOPES.get(call.cancel, pb.Cancellation.WAITING)
-            if is_program(call.id):
-                self._cancel([call.id], scope, peer, now)
-                return None
-            self._ledger.find(call.id, now)
-            return cb.GenericResponse(success=self._owner.cancel(call.id, scope, now)).SerializeToString()
-        if call.name or not call.calls:
-            return self._on_cloudburst(call, body, "calls", peer, now)
-        if len(call.calls) > BATCH_CALLS:
-            raise BadMessageError(f"{len(call.calls)} calls in one message: the limit is {BATCH_CALLS}")
-        refusals: Refusals = []
-        for each in [parse(cb.FunctionCall, each) for each in call.calls]:
-            id = each.id
-            try:
-                self._submit_cloudburst(each, b"", "calls", peer[1][0], now)
-            except RaySchedError as error:
-                refusals.append((id, error))
-        return self._refuse(refusals) if refusals else self._accept_later(peer, "")
+        return self._on_cloudburst(parse(cb.FunctionCall, body), body, "calls", peer, now)
 
     def on_dag_call(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         return self._on_cloudburst(parse(cb.DagCall, body), body, "dag_calls", peer, now)
@@ -402,22 +363,10 @@ class CallRequests:
         self._counts["continuations"] += 1
         self._owner.continue_dag(continuation, now)
 
-    def on_list_pending(self, body: bytes, peer: Peer, now: float) -> AnyReply:
-        """Return a `StringSet` with those of the request's names whose calls are pending.
-
-        A name is an id, an idempotency key, or the store key of a result.
-        """
-        names = parse_text("prefix", body).removeprefix(RESULTS).split("\0")
-        found = {name: self._ledger.find(name.removeprefix(ONCE), now) for name in names}
-        unfinished = [name for name, call in found.items() if call is not None and not call.has_ended]
-        return shared_pb2.StringSet(keys=unfinished).SerializeToString()
-
     def _on_cloudburst(
         self, call: CloudburstCall, body: bytes, counter: str, peer: Peer, now: float
     ) -> AnyReply | None:
         response_id, made = self._submit_cloudburst(call, body, counter, peer[1][0], now)
-        if made is None and call.reply_to:
-            return self._accept_later(peer, response_id)
         if made is not None and isinstance(made.state, Delayed) and made.header.to.address:
             self.delayed.append((made, peer, Reply(accepted(response_id))))
             return None
@@ -426,33 +375,20 @@ class CallRequests:
     def _submit_cloudburst(
         self, call: CloudburstCall, body: bytes, counter: str, turn: bytes, now: float
     ) -> tuple[str, Call | None]:
-        """Accept a call. Return the id for the reply, and the call of a Cloudburst client.
-
-        Raises RaySchedError.
-        """
-        owner, id = self._owner, call.id
-        if id:
-            check_names(self._max_name_bytes, id)
-        else:
-            id = owner.new_id()
+        """Accept a call. Return the id for the reply, and the call. Raises RaySchedError."""
+        owner, id = self._owner, self._owner.new_id()
         header, arguments = split(call, body)
         if self._primary:
             self._check_for_member(header)
         if not header.is_checked:
             self._check_header(header)
-        if header.reply_to and header.name.endswith(MAP_SUFFIX):
-            owner.results.callers.answer(("", header.reply_to), [id], [ONE_BY_ONE], now)
-            return id, None
         self._counts[counter] += 1
-        if header.is_kept:
-            self._new_among(header, [id], len(arguments), now)
         for _, error in owner.submit(header, [id], [arguments], now, turn):
             raise error
-        made = None if header.reply_to else owner.table.calls.get(id)
+        made = owner.table.calls.get(id)
         if made is not None and isinstance(made.state, Ended) and made.state.kind == pb.Outcome.NOT_RUN:
             raise BadMessageError(made.state.error)  # its executor would misread the arguments
-        holder = owner.results.keys.holder(header) if header.key else None
-        return header.result_key or (header.key_of(holder.id) if holder else id), made
+        return header.result_key or id, made
 
     # --- checks and replies ---
 
@@ -460,7 +396,7 @@ class CallRequests:
         """Refuse a request in a joined group, and name the primary. No Ingress forwards to another one."""
         raise NotPrimaryError(
             f"only the primary, {self._primary}, handles jobs, idempotency keys, locks, limits, schedules "
-            "and apps: connect to it, or upgrade this client"
+            "and apps: connect to it"
         )
 
     def _check_for_member(self, header: Header) -> None:
@@ -482,14 +418,16 @@ class CallRequests:
         if len(header.raw) > self._max_name_bytes:  # no text is longer than its message
             check_texts(fields, self._max_name_bytes)
         check_options(fields.options)
-        if header.caller:
+        if header.caller or header.reply_to:
             self._check_caller(header.caller, header.reply_to)
-        elif address := header.reply_to or fields.response_address:
-            check_response_address(address)
+        elif fields.response_address:
+            check_response_address(fields.response_address)
         self._check_continuations(fields.continuation)
         header.is_checked = True
 
     def _check_caller(self, caller: str, reply_to: str) -> None:
+        if not caller:
+            raise BadMessageError("a request with `reply_to` needs a `caller`")
         check_names(self._max_name_bytes, caller)
         check_response_address(reply_to)
 
@@ -499,18 +437,18 @@ class CallRequests:
         """
         while continuation.ByteSize():
             call = continuation.call
-            if address := call.reply_to or call.response_address:
-                check_response_address(address)
+            if call.response_address:
+                check_response_address(call.response_address)
             continuation = call.continuation
 
-    def _accept_later(self, peer: Peer, response_id: str) -> bytes | None:
+    def _accept_later(self, peer: Peer) -> bytes | None:
         """Return the reply that accepts a request, or None if it is sent later.
 
         A client that numbers its requests gets one reply for many of them: see `send_acceptances`.
         """
         socket, envelope, _ = peer
         if len(envelope[1]) != len(ACCEPTED):
-            return accepted(response_id)
+            return accepted("")
         self.accepted.setdefault((socket, envelope[0]), []).append(envelope[1])
         return None
 

@@ -45,6 +45,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, kinds
 from ray_sched.wire.codec import is_too_long, parse
 from ray_sched.wire.ports import FIRST_PLACED, check_executor_address
+from ray_sched.wire.versions import PROTOCOL, UNNUMBERED, Versions, mismatch, version_of
 
 DRAIN_S: Final = 0.3
 """The least time that an executor has for its latest DAG call. Nothing shows the end of a direct response."""
@@ -190,6 +191,9 @@ class ExecutorUpdates:
 
     def _on_state(self, address: Address, message: internal_pb2.ThreadStatus, size: int, now: float) -> None:
         kind, is_native = kinds.of_status(message), bool(message.session)
+        if message.unnumbered_session or (is_native and message.protocol != PROTOCOL):
+            self._refuse_other_protocol(address, message)
+            return
         if not is_native and size > self._config.constants.max_control_bytes:
             raise BadMessageError(f"a status of {size} bytes is too large")
         if is_native and self._owner.sessions.is_outdated(address, message):
@@ -214,6 +218,19 @@ class ExecutorUpdates:
             self._out.ports.on_status(address)
         else:
             self._forget_port(address)
+
+    def _refuse_other_protocol(self, address: Address, message: internal_pb2.ThreadStatus) -> None:
+        """Log why an executor is not used, and make the executor log it, too."""
+        check_executor_address(*address)
+        protocol = message.protocol or UNNUMBERED
+        self._counts["statuses_of_other_protocols"] += 1
+        reason = mismatch("the group", "the executor {}:{}".format(*address), protocol, message.version)
+        self._warnings.add("An executor is not used", reason)
+        if message.running or message.serves_ours:
+            # An executor of any version logs the first 100 bytes of a type that it does not know.
+            its, own = version_of(protocol, message.version), Versions.here().ray_sched
+            notice = f"ray_sched {its} here, {own} in the group: upgrade the older one"
+            self._out.send_typed(address, b"", notice.encode())
 
     def _warn_not_shared(self, address: Address, store: internal_pb2.StoreName) -> None:
         unused = "The executor {}:{} is not used".format(*address)

@@ -49,7 +49,7 @@ from ray_sched.core.scheduling.scaling import Needed
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.core.stats.history import Ring
 from ray_sched.errors import RaySchedError
-from ray_sched.ingress import call_reports, earlier_files
+from ray_sched.ingress import call_reports
 from ray_sched.ingress.call_requests import CallRequests
 from ray_sched.ingress.dag_drain import DrainSearch
 from ray_sched.ingress.executor_updates import ExecutorUpdates
@@ -111,8 +111,6 @@ class Outside(JobOutside, Protocol):
 class Files(NamedTuple):
     journal: StoreJournal
     programs: PendingRecords[Program]
-    earlier: dict[str, Path]
-    """The files of an Ingress of 0.2, by name: see `earlier_files.py`."""
     jobs: JobFile
     """The file of jobs. It is opened later, when the store runs."""
     start_paused: Path
@@ -122,11 +120,8 @@ class Files(NamedTuple):
     def open(cls, path_of: Callable[[str], Path], config: Config) -> Files:
         """Open the Ingress's files. Raises OSError."""
         jobs = JobFile(config.kvs.path or str(path_of(SCRATCH_FILE)), is_durable=bool(config.kvs.path))
-        earlier = {name: path_of(name) for name in earlier_files.NAMES}
         journal = StoreJournal(path_of("table"), jobs)
-        return cls(
-            journal, PendingRecords(path_of("programs"), Program), earlier, jobs, path_of("start-paused")
-        )
+        return cls(journal, PendingRecords(path_of("programs"), Program), jobs, path_of("start-paused"))
 
 
 class CallHandler:
@@ -509,7 +504,6 @@ class CallHandler:
                 for record in records:
                     owner.table.restore([record])
                     yield len(record[1])
-            earlier_files.take_over(self._files.earlier, owner, now)
         except Exception:  # otherwise each further process would fail here, too
             log.exception("the call journal is corrupt: calls after that point are lost")
         yield from self._ledger.reconcile(now)
@@ -526,8 +520,6 @@ class CallHandler:
         self.jobs.on_clock_step(self.work.now)
         yield len(owner.table.calls)
         yield from self._journal.begin()
-        for path in self._files.earlier.values():
-            path.unlink(missing_ok=True)
 
     def _on_start_paused(self, error: RaySchedError | None, now: float) -> None:
         if error is None:

@@ -27,12 +27,11 @@ import zmq
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.shared_memory import NearMark
-from ray_sched.client import options
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.metrics_publisher import metrics_enabled
 from ray_sched.config import Config
-from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES, Destination
+from ray_sched.core.calls.destination import SHARED_VALUES, Destination
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.executors.executor import Address
@@ -67,14 +66,14 @@ from ray_sched.kvs.sqlite_connections import remove_store
 from ray_sched.observe.metrics import Histogram, Sample, refusals
 from ray_sched.wire import internal_pb2, kinds, message_types, ports
 from ray_sched.wire.authentication import Authenticator
-from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
+from ray_sched.wire.codec import GOODBYE, PROGRAM, Reply, parse, parse_text
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.membership import Membership
 from ray_sched.wire.readiness import Readiness, Socket, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, refuses, take_request
-from ray_sched.wire.versions import ONLY_NATIVE, Versions
+from ray_sched.wire.versions import NUMBERED, UNNUMBERED, UNNUMBERED_GREETING, Versions, mismatch
 
 log = logging.getLogger(__name__)
 
@@ -253,11 +252,11 @@ class IngressLoop:
         return [
             _Entry(ports.CONNECT, self._on_program, prefix=PROGRAM),
             _Entry(ports.CONNECT, self._on_goodbye, prefix=GOODBYE),
-            _Entry(ports.CONNECT, self._on_native_connect, body=WANTS_REASON),
+            _Entry(ports.CONNECT, self._on_native_connect, prefix=NUMBERED),
+            _Entry(ports.CONNECT, self._on_unnumbered_connect, body=UNNUMBERED_GREETING),
             _Entry(ports.CONNECT, lambda *_: self._store_address),
             _Entry(ports.FUNCTION_CREATE, "on_create_function"),
             _Entry(ports.FUNCTION_CALL, when_serving(requests.on_call)),
-            _Entry(ports.LIST, when_serving(requests.on_list_pending), prefix=RESULTS.encode()),
             _Entry(ports.LIST, "on_catch_up", body=message_types.CATCH_UP),
             _Entry(ports.LIST, "on_list_functions"),
             _Entry(ports.DAG_CREATE, "on_create_dag"),
@@ -472,9 +471,21 @@ class IngressLoop:
         return self._store_address
 
     def _on_native_connect(self, body: bytes, peer: Peer, now: float) -> None:
-        """Reply with a second frame, which describes the group."""
+        """Reply with a second frame, which describes the group. The client compares the protocols."""
         socket, envelope, _ = peer
         self.reply((socket, envelope, True), Reply(self._store_address, self._about()))
+
+    def _on_unnumbered_connect(self, body: bytes, peer: Peer, now: float) -> None:
+        """Refuse a client that does not compare protocols.
+
+        It accepts no refusal of this request, but fails at a store address that it cannot parse, and quotes
+        that. If it is connected already, it ends its pending calls when it finds another member here.
+        """
+        socket, envelope, _ = peer
+        reason, address = mismatch("the group", "the client", UNNUMBERED), self._config.address
+        self.counts.warn("A client was refused", reason)
+        about = f"{self._versions} {Membership(address, primary=address)}"
+        self.reply((socket, envelope, True), Reply(f"ray_sched: {reason}".encode(), about))
 
     def _about(self) -> str:
         """Return what the group tells a client about itself."""
@@ -482,7 +493,6 @@ class IngressLoop:
         # A group that starts no executors may wait for Cloudburst ones.
         starts_native = bool(config.ray_address or config.executors_on_host)
         are_all_native = all(each.takes_runs for each in executors) if executors else starts_native
-        sessions = self.calls.owner.sessions.by_address.values()
         present = sum(each.kind == kinds.CPU for each in executors)
         on_host = max(present, config.executors_on_host - config.executor.gpu_count)
         most = config.executor.max_count if config.ray_address else on_host
@@ -495,21 +505,11 @@ class IngressLoop:
             config.group_of_apps,
         )
         is_true = {
-            message_types.OWNS_CALLS: True,
-            message_types.HAS_JOBS: True,
-            ONLY_NATIVE: are_all_native and config.standalone and config.kvs.host == "embedded",
-            message_types.PAUSES: True,
-            message_types.RUNS_NOW: True,
-            message_types.BLOCKS: True,
-            message_types.PARTS: True,
+            message_types.ONLY_NATIVE: are_all_native and config.standalone and config.kvs.host == "embedded",
             str(message_types.ExecutorCounts(present, most, are_all_native)): True,
-            message_types.GIVEN_VALUES: all(each.reads_stored_arguments for each in sessions),
-            # With `kvs.path`, such a call survives a failure of this machine, and a link does not.
-            message_types.LINKS_FILES: not config.kvs.path,
             message_types.ANNA: config.kvs.host != "embedded",
             message_types.DURABLE: bool(config.kvs.path),
             f"{message_types.MAX_MESSAGE}{config.scheduler.max_message_bytes}": True,
-            message_types.OPTIONS + ",".join(options.NAMES): True,
             str(member): True,
             message_types.STOPPING: self.calls.owner.mode.is_draining,
             message_types.USERS + ",".join(map(str, sorted(users))): bool(users),

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
-from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.errors import BadMessageError, ConfigError, RaySchedError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.observe.metrics import REFUSED
 from ray_sched.wire.codec import ACCEPTED, WANTS_REASON, Reply, error_name, refusal
@@ -31,6 +31,7 @@ from ray_sched.wire.sockets import (
     take_message,
     take_request,
 )
+from ray_sched.wire.versions import mismatch, other_protocol_in
 
 log = logging.getLogger(__name__)
 
@@ -135,6 +136,9 @@ def request_handler(
         peer = socket, frames[:end], wants_reason
         try:
             if parts != 1 + wants_reason:
+                if parts == 2 and (protocol := other_protocol_in(frames[-1])) is not None:
+                    peer = socket, frames[:end], True
+                    raise ConfigError(mismatch("the group", "the client", protocol))
                 raise BadMessageError(f"a request must have 1 frame, got {parts}")
             if len(body := frames[end]) > max_bytes:
                 raise limit.exceeded(len(body))

@@ -69,8 +69,6 @@ class StoreJournal(Journal):
 
     def _is_own(self, stamps: list[Stamp]) -> bool:
         found = self._jobs.stamps[0]
-        if not stamps:  # an earlier version wrote it, so no later one has used its store
-            return not found.start
         return any(found.follows(stamp) for stamp in stamps)
 
     def _path_for(self, stamp: Stamp) -> Path:

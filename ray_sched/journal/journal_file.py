@@ -3,37 +3,34 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import marshal
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from ray_sched.journal.record_file import SMALL_BYTES, RecordFile, read
+from ray_sched.journal.record_file import OWN_PROTOCOL, SMALL_BYTES, RecordFile, read
 from ray_sched.journal.runtime_folder import make_again
 
-BOOT: Final = "boot "
-"""The prefix of a snapshot's first record. The id of the machine's present boot follows."""
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
-def _boot() -> str:
+def _origin() -> str:
+    """Return the first record of a journal, which names the protocol and the machine's present boot."""
     try:
-        return BOOT + BOOT_ID.read_text()
+        boot = BOOT_ID.read_text()
     except OSError:
-        return BOOT
+        boot = ""
+    return f"{OWN_PROTOCOL} boot {boot}"
 
 
 def records_in(content: bytes) -> Iterable[Any]:
     """Return the records of a journal.
 
-    There are none after a restart of the machine, because its disk may then have only some of them.
+    There are none after a restart of the machine, because its disk may then have only some of them. A journal
+    of another protocol counts as lost in the same way.
     """
     records = (record for _, _, record in read(content))
-    first = next(records, _boot())
-    if isinstance(first, str) and first.startswith(BOOT):
-        return records if first == _boot() else ()
-    return itertools.chain([first], records)
+    return records if next(records, None) == _origin() else ()
 
 
 def _raise(error: OSError) -> None:
@@ -50,6 +47,8 @@ class Journal:
         """Open the file, or create it. Raises OSError."""
         self.path = path
         self._file = RecordFile(path, SMALL_BYTES)
+        if not self._file.content():
+            self._file.append(marshal.dumps(_origin()))
         self.snapshot: Callable[[], Iterable[Any]] = tuple
         """A function that returns records to replace all earlier ones, including one that is being added."""
         self.may_grow: Callable[[], bool] = lambda: False
@@ -107,7 +106,7 @@ class Journal:
 
     def _whole_snapshot(self) -> RecordFile:
         self._drop_next()
-        return self._file.replaced_by([*map(marshal.dumps, (_boot(), *self._all_records()))])[0]
+        return self._file.replaced_by([*map(marshal.dumps, (_origin(), *self._all_records()))])[0]
 
     # --- a snapshot in parts ---
 
@@ -121,7 +120,7 @@ class Journal:
         self._drop_next()
         make_again(self.path.parent)
         self._next = RecordFile(self._next_path, SMALL_BYTES)
-        self.add_to_next(_boot())
+        self.add_to_next(_origin())
 
     def add_to_next(self, record: Any) -> None:
         assert self._next is not None

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
 from ray_sched.journal.runtime_folder import make_again
+from ray_sched.wire.versions import PROTOCOL
 
 Record = TypeVar("Record", bound=tuple[Any, ...])
 
@@ -28,6 +29,8 @@ REMOVED: Final = marshal.dumps(None)[0]
 """The first byte of a removed record. `marshal` ignores the bytes after it."""
 SMALL_BYTES: Final = 2**20
 GROWTH_BYTES: Final = 4 * SMALL_BYTES
+OWN_PROTOCOL: Final = f"protocol {PROTOCOL}"
+"""Marks the records that this process can read."""
 
 
 class RecordFile:
@@ -121,22 +124,13 @@ def read(content: bytes | mmap.mmap) -> Iterator[tuple[int, int, Any]]:
         start = end + LENGTH_BYTES
 
 
-def restored(kind: type[Record], fields: Sequence[Any]) -> Record:
-    """Return a named tuple from the fields that any version wrote.
-
-    New versions add fields only at the end, with defaults. Raises TypeError if other fields are missing.
-    """
-    known: tuple[str, ...] = kind._fields  # type: ignore[attr-defined]
-    return kind(*fields[: len(known)])
-
-
 class PendingRecords(Generic[Record]):
     """A file with what a process has not finished yet, for example calls, by number. Thread-safe."""
 
     def __init__(self, path: Path, kind: type[Record]) -> None:
         """Open the file with the records that an earlier process left. Raises OSError.
 
-        `kind` is the named tuple of a record. The records may be of another version: see `restored`.
+        `kind` is the named tuple of a record. Records of another protocol count as lost.
         """
         self.was_there = path.exists()
         """True if the earlier process did not end properly."""
@@ -146,13 +140,12 @@ class PendingRecords(Generic[Record]):
         self._is_closed = False
         self._starts: dict[int, int] = {}
         for start, _, value in read(self._file.content()):
-            with suppress(TypeError):
-                restored(kind, value[1:])
-                self._starts[value[0]] = start
+            if isinstance(value, tuple) and value[0] == OWN_PROTOCOL:
+                self._starts[value[1]] = start
 
     def add(self, number: int, record: Record) -> None:
         """Add a record. Raises OSError if the file is full and cannot grow."""
-        body = marshal.dumps((number, *record))
+        body = marshal.dumps((OWN_PROTOCOL, number, *record))
         with self._lock:
             start = self._file.append(body)
             if start is None:
@@ -181,7 +174,7 @@ class PendingRecords(Generic[Record]):
         """Return the records in the order in which they were added."""
         with self._lock:
             bodies = [self._file.record(start) for start in self._starts.values()]
-        return {number: restored(self._kind, fields) for number, *fields in map(marshal.loads, bodies)}
+        return {number: self._kind(*fields) for _, number, *fields in map(marshal.loads, bodies)}
 
     def close(self, forget: bool = False) -> None:
         """Close the file. Delete it if it has no records, or with `forget`. May be called again."""

@@ -120,7 +120,7 @@ class Operation:
 
     @classmethod
     def find(cls, keys: Iterable[str]) -> Operation:
-        """Ask whether keys exist. Anna and earlier versions of the embedded store treat this as a `get`."""
+        """Ask whether keys exist. Anna treats this as a `get`."""
         return cls(anna.GET, {key: anna.KeyTuple(key=key, without_value=True) for key in keys})
 
     @classmethod

@@ -1,11 +1,7 @@
 """Pickles an error with its class and attributes, and rebuilds it as an `ExecutionError` of that class.
 
 Python's own pickle of an error fails if the constructor takes other arguments than `args`, or if one
-attribute cannot be pickled. So an error is sent as its class, its arguments and its attributes. Clients of
-all versions read this first pickle.
-
-A second pickle follows for an error that contains other errors, whose class has a factory for pickles, or
-whose class older clients lack. Its length and `MARK` follow it. Clients of version 0.2 ignore these bytes.
+attribute cannot be pickled. So an error is sent as its class, its arguments and its attributes.
 """
 
 from __future__ import annotations
@@ -18,7 +14,8 @@ from types import MemberDescriptorType
 from typing import Any, Final
 
 from ray_sched import pickling
-from ray_sched.errors import BadMessageError, ExecutionError, InvalidArgumentError
+from ray_sched.errors import ExecutionError
+from ray_sched.moved import last_error_pickle
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import PROTOCOL, sendable
 
@@ -26,8 +23,6 @@ MAX_BYTES: Final = 10_000_000
 """Larger arguments and attributes are left out."""
 MAX_DEPTH: Final = 10
 """Errors that are nested deeper in other errors are pickled in Python's own way."""
-MARK: Final = b"!"
-"""No pickle ends with this byte."""
 
 Factory = tuple[Callable[..., Any], tuple[Any, ...], Any]
 """What `__reduce__` returns: a function, its arguments, and the state."""
@@ -53,15 +48,9 @@ def pickled(error: BaseException, outer: tuple[int, ...] = ()) -> bytes:
         if issubclass(type(error), ExecutionError) and _class_of(error) is type(error):
             return _dumps(error)
         kind, args, state, factory = _taken_apart(error)
-        # Clients before 0.5 lack InvalidArgumentError, and catch its base class.
-        kind_for_all = BadMessageError if kind is InvalidArgumentError else kind
-        first = _dumps_most(error, kind_for_all, args, state)
         inner = _InnerErrors((*outer, id(error)))
         args, state = inner.replaced(args), inner.replaced(state)
-        if factory is None and not inner.count and kind_for_all is kind:
-            return first
-        second = _dumps_most(error, kind, args, state, factory if factory and _dumps(factory) else None)
-        return first + second + len(second).to_bytes(4, "big") + MARK
+        return _dumps_most(error, kind, args, state, factory if factory and _dumps(factory) else None)
     except BaseException:
         return b""
 
@@ -119,12 +108,10 @@ class _InnerErrors:
 
     def __init__(self, outer: tuple[int, ...]) -> None:
         self._outer = outer
-        self.count = 0
 
     def replaced(self, value: Any, levels: int = 2) -> Any:
         kind = type(value)
         if issubclass(kind, BaseException) and id(value) not in self._outer and len(self._outer) < MAX_DEPTH:
-            self.count += 1
             return pickling.PickledCall(_inner_error, pickled(value, self._outer), describe(value))
         if levels and kind in (list, tuple):
             return kind(self.replaced(item, levels - 1) for item in value)
@@ -159,21 +146,15 @@ def unpickled(body: bytes, *, is_inner: bool = False) -> BaseException | None:
 
     The error is also an ExecutionError, unless it is inside another error or its class allows no subclasses.
     """
-    pickles = [body]
-    if body.endswith(MARK):
-        pickles.insert(0, body[-5 - int.from_bytes(body[-5:-1], "big") : -5])
-    for each in pickles:
-        with suppress(Exception):
-            parts = unpickling.load(each)
-            if isinstance(parts, ExecutionError):
-                return parts
-            if is_inner:
-                return _rebuilt(parts[0], *parts)
-            # Other errors would end the caller's program or iteration.
-            if issubclass(parts[0], Exception) and not issubclass(
-                parts[0], (StopIteration, StopAsyncIteration)
-            ):
-                return _with_type(*parts)
+    with suppress(Exception):
+        parts = unpickling.load(last_error_pickle(body))
+        if isinstance(parts, ExecutionError):
+            return parts
+        if is_inner:
+            return _rebuilt(parts[0], *parts)
+        # Other errors would end the caller's program or iteration.
+        if issubclass(parts[0], Exception) and not issubclass(parts[0], (StopIteration, StopAsyncIteration)):
+            return _with_type(*parts)
     return None
 
 
@@ -187,9 +168,6 @@ def _with_type(kind: Any, *parts: Any) -> BaseException:
         return _rebuilt(_with_execution_error(kind), kind, *parts)
     except Exception:  # the class allows no subclasses
         return _rebuilt(kind, kind, *parts)
-
-
-_with_type.__module__ = "ray_sched.client.remote_errors"  # clients of 0.2 know it by this name
 
 
 def _rebuilt(

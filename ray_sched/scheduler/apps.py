@@ -186,8 +186,8 @@ class Apps:
         elif request.action == AppRequest.REMOVE:
             self._remove(request.name)
         elif request.action != AppRequest.LIST:
-            raise BadMessageError("this group does not support that app request: upgrade it")
-        return AppReleases(releases=self.shown(request.name), installs_requirements=True)
+            raise BadMessageError("unknown action in an app request")
+        return AppReleases(releases=self.shown(request.name))
 
     def _offer(self, id: str) -> AppReleases:
         """Begin or extend the upload of a release's files, and return which chunks the store already has."""

@@ -25,7 +25,7 @@ from ray_sched.client.functions import RemoteFunction, with_handler
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import Job
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Options
-from ray_sched.client.peers.older import own_peer
+from ray_sched.client.peers.cloudburst import own_peer
 from ray_sched.client.request_builders import DagFunction, by_function
 from ray_sched.cluster.actor_client import Threads
 from ray_sched.cluster.handle import OPTIONS, HandleRequest, Upload

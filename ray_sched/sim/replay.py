@@ -21,6 +21,7 @@ from ray_sched.observe import timeline
 from ray_sched.observe.timeline import Attempt, Recording
 from ray_sched.sim.outcome import SimulationResult
 from ray_sched.sim.scenario import Scenario
+from ray_sched.sim.simulated_group import CLIENT
 from ray_sched.sim.traffic import Arrival
 from ray_sched.sim.world import World
 from ray_sched.wire import calls_pb2 as pb
@@ -201,7 +202,7 @@ class Replay(World):
         self._calls[call.id] = Arrival(self._clock.now, 0, (), ())
         inputs = [id for each in call.inputs for id in self._steps.get(each, (each,))]
         options = pb.CallOptions(priority=call.priority, num_cpus=call.num_cpus, memory=call.memory)
-        header = pb.CallHeader(name=call.function, reply_to="client", options=options)
+        header = pb.CallHeader(name=call.function, caller=CLIENT, reply_to=CLIENT, options=options)
         made = header_of(header.SerializeToString()), call.id, b"", inputs
         group.work(self._scenario.call_cost_us / 1e6, group.submit, *made)
         self._go_on(program)

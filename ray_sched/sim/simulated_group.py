@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Header
@@ -21,10 +21,14 @@ from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.scheduling.policies import load_policy
 from ray_sched.sim.clock import Clock
 from ray_sched.sim.simulated_executor import Surroundings
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import MAX_THREADS
+
+CLIENT: Final = "client"
+"""The id and the address of the simulated client."""
 
 
 class SimulatedGroup:
@@ -95,8 +99,16 @@ class SimulatedGroup:
             self._world.send(address, message_type, message)
         for executor, port, message in effects.to_cloudburst:
             self._world.send(executor.address, port, message)
-        for _, (id, answer) in effects.to_callers:
-            self._world.send_answer(id.decode(), answer)
+        callers = self._owner.results.callers
+        callers.flush(now)
+        for _, (_, body) in effects.to_callers:
+            answers = pb.Answers.FromString(body)
+            for id, answer in zip(answers.ids, answers.values, strict=True):
+                self._world.send_answer(id, answer)
+            receipt = pb.Receipt(received=answers.number, seen=answers.number)
+            callers.confirm(
+                pb.Confirmation(caller=CLIENT, reply_to=CLIENT, stream=answers.stream, receipt=receipt), now
+            )
         for done in (effects.to_executors, effects.to_cloudburst, effects.to_callers, effects.writes):
             done.clear()
         self._owner.table.records.clear()

@@ -17,7 +17,7 @@ from ray_sched.sim.elastic import PERIOD_S, ElasticNodes
 from ray_sched.sim.outcome import SimulationResult
 from ray_sched.sim.scenario import Scenario
 from ray_sched.sim.simulated_executor import Cache, SimulatedExecutor
-from ray_sched.sim.simulated_group import SimulatedGroup
+from ray_sched.sim.simulated_group import CLIENT, SimulatedGroup
 from ray_sched.sim.traffic import Arrival, arrivals
 from ray_sched.wire import answer_forms, internal_pb2
 from ray_sched.wire import calls_pb2 as pb
@@ -51,7 +51,9 @@ class World:
         dags = {f"d{dag}": _chain(f"d{dag}", names) for dag, names in enumerate(scenario.function_names)}
         is_dag = scenario.call == "dag"
         self._headers = [
-            Header(pb.CallHeader(name=name, is_dag=is_dag, reply_to="client").SerializeToString())
+            Header(
+                pb.CallHeader(name=name, is_dag=is_dag, caller=CLIENT, reply_to=CLIENT).SerializeToString()
+            )
             for name in (dags if is_dag else [functions[0] for functions in scenario.function_names])
         ]
         self._groups = [

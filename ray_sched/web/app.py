@@ -164,13 +164,13 @@ class _Pages:
         declared = await self._calls.options_of(call.name) if is_function else DEFAULTS
         options = _options(request, declared, reader.own_parameters)
         del reader  # no variable may keep the body while the request waits
-        if traceparent := headers.get("traceparent"):
-            call.traceparent = spans.carried(traceparent)
+        if traceparent := headers.get("traceparent", ""):
+            traceparent = spans.carried(traceparent)
         if waits:
             return await self._calls.respond(
-                call, bodies, timeout_s, headers.get("accept", ""), options, request.receive
+                call, bodies, timeout_s, headers.get("accept", ""), options, request.receive, traceparent
             )
-        call_id = await self._calls.start(call, bodies, options)
+        call_id = await self._calls.start(call, bodies, options, traceparent)
         return _accepted(request, call_id)
 
     async def call_state(self, request: Request) -> Response:
@@ -263,7 +263,9 @@ class _Pages:
 
     async def run_now(self, request: Request, is_schedule: bool) -> Response:
         name = request.path_params["id"]
-        return _accepted(request, await asyncio.to_thread(self._calls.run_now, name, is_schedule=is_schedule))
+        return _accepted(
+            request, await asyncio.to_thread(self._calls.jobs.run_now, name, is_schedule=is_schedule)
+        )
 
     async def health(self, request: Request) -> Response:
         answer = await self._health.answer(request.query_params.get("app"))

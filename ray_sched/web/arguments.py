@@ -49,7 +49,7 @@ class CallReader:
     """The names in the query that `call` has not taken as arguments."""
 
     def __init__(self, name: str, is_dag: bool, calls: HttpCalls) -> None:
-        self._call = (cb.DagCall if is_dag else cb.FunctionCall)(name=name, as_json=True)
+        self._call = (cb.DagCall if is_dag else cb.FunctionCall)(name=name)
         self._is_dag = is_dag
         self._function = arguments_of(name) if is_dag else name
         self._calls = calls

@@ -25,7 +25,7 @@ from ray_sched.client.connecting import contact_of_actor
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import JobRequests
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Options
-from ray_sched.client.peers.older import own_peer
+from ray_sched.client.peers.cloudburst import own_peer
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
@@ -142,11 +142,6 @@ class HttpCalls:
         """Return the connection for jobs and apps. This may block. Raises NotRunningError, TimedOutError."""
         return self._router.primary().connection
 
-    def run_now(self, name: str, *, is_schedule: bool) -> str:
-        """Call `JobRequests.run_now`, unless the primary has an earlier version. This blocks."""
-        self._router.primary().peer.require_run_now()
-        return self.jobs.run_now(name, is_schedule=is_schedule)
-
     async def options_of(self, function: str) -> Options:
         """Return the options that a function was declared with. Raises KvsError, TimedOutError."""
         return await self._declared.get(OF_FUNCTIONS + function)
@@ -167,6 +162,7 @@ class HttpCalls:
         accept: str,
         options: Options,
         receive: Receive,
+        traceparent: str = "",
     ) -> Response:
         """Send a call, and return the answer with its result, or with the items of a generator.
 
@@ -177,9 +173,9 @@ class HttpCalls:
         Raises ProblemError, RaySchedError.
         """
         if options.key is not None or options.detached:
-            return await self._respond_when_kept(call, bodies, timeout_s, options)
+            return await self._respond_when_kept(call, bodies, timeout_s, options, traceparent)
         items = Items()
-        future = await self._send(call, bodies, options, items=items)
+        future = await self._send(call, bodies, options, traceparent, items=items)
         watch = _Watch(receive, self.apps, _function_of(call), items.cancel_if_waiting)
         try:
             with watch:
@@ -203,10 +199,10 @@ class HttpCalls:
             raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
 
     async def _respond_when_kept(
-        self, call: Call, bodies: Bodies, timeout_s: float | None, options: Options
+        self, call: Call, bodies: Bodies, timeout_s: float | None, options: Options, traceparent: str
     ) -> Response:
         """Wait for a call that outlives its request."""
-        future = await self._send(call, bodies, options)
+        future = await self._send(call, bodies, options, traceparent)
         ended, function = end_of(future), _function_of(call)
 
         async def wait() -> None:
@@ -221,9 +217,11 @@ class HttpCalls:
             raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
         return response_of(await _in_thread(self._value_of, future), future.what)
 
-    async def start(self, call: Call, bodies: Bodies = (), options: Options = DEFAULTS) -> str:
+    async def start(
+        self, call: Call, bodies: Bodies = (), options: Options = DEFAULTS, traceparent: str = ""
+    ) -> str:
         """Make a job, and return its id when it is on disk. Raises ProblemError, RaySchedError."""
-        future = await self._send(call, bodies, options.of_job, wants_result=False)
+        future = await self._send(call, bodies, options.of_job, traceparent, wants_result=False)
         await is_set(end_of(future), None)
         future.keyed = None  # this cycle would keep the arguments in memory
         return future.raw(0).decode()
@@ -290,8 +288,8 @@ class HttpCalls:
         return parse(cb.Value, holder.large_results.take_value(future.id, future.large))
 
     async def _send(
-        self, call: Call, bodies: Bodies, options: Options, *, items: Items | None = None,
-        wants_result: bool = True,
+        self, call: Call, bodies: Bodies, options: Options, traceparent: str, *,
+        items: Items | None = None, wants_result: bool = True,
     ) -> Future[Any]:  # fmt: skip
         """Send a call. Its large arguments go to files or to the store first. Raises as `start`."""
         token = tokens.current.get()
@@ -302,6 +300,7 @@ class HttpCalls:
         send = partial(
             self._router.maker(call.name, options).send, call, _REQUEST_S, options=options, items=items,
             wants_result=wants_result, owner="" if token is None else token.id, bodies=bodies,
+            traceparent=traceparent,
         )  # fmt: skip
         is_large = bodies or (options.detached and call.ByteSize() >= LARGE_BYTES)
         return await large_bodies.in_thread(send) if is_large else send()

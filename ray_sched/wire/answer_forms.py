@@ -1,4 +1,4 @@
-"""The forms of an answer to a call. Clients of 0.2 get each in a message of its own, after the call's id.
+"""The forms of an answer to a call.
 
 A result is a serialized `Value`. The other forms have prefixes with which no `Value` begins.
 """
@@ -11,7 +11,7 @@ from ray_sched.wire import blocks
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse, parse_text
 
-STORED, WATCH, PROGRESS = b"stored:", b"watch:", b"running:"
+STORED, WATCH = b"stored:", b"watch:"
 RESEND: Final = b"resend:"
 """The scheduler asks for the call's arguments again, all within the message (`Batch.replaces`)."""
 KEEP: Final = b"keep:"
@@ -19,7 +19,7 @@ KEEP: Final = b"keep:"
 FREE: Final = b"free:"
 """The call will not run again, so its program may remove the files of its arguments."""
 _BLOB: Final = cb.Value(blob=cb.BlobRef(size=1)).SerializeToString()[:2]
-_PREFIXES: Final = STORED, WATCH, PROGRESS, RESEND, KEEP, FREE, _BLOB, blocks.PREFIX
+_PREFIXES: Final = STORED, WATCH, RESEND, KEEP, FREE, _BLOB, blocks.PREFIX
 
 
 class AtKey(NamedTuple):
@@ -35,11 +35,6 @@ def stored_at(key: str) -> bytes:
 
 def will_be_at(key: str) -> bytes:
     return WATCH + key.encode()
-
-
-def running(progress: cb.Progress) -> bytes:
-    """Return the answer with progress for a client of 0.2. Others get it in `Answers.progress`."""
-    return PROGRESS + progress.SerializeToString()
 
 
 def stored_key(answer: bytes) -> str:

@@ -204,18 +204,16 @@ class AppRelease(_message.Message):
     def __init__(self, app: _Optional[str] = ..., number: _Optional[int] = ..., state: _Optional[_Union[AppRelease.State, str]] = ..., settings: _Optional[_Union[ReleaseSettings, _Mapping]] = ..., files: _Optional[str] = ..., request: _Optional[str] = ..., created_at: _Optional[float] = ..., previous: _Optional[int] = ..., copy_of: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[DeployedFunction, _Mapping]]] = ..., error: _Optional[str] = ..., is_removed: bool = ..., django: _Optional[_Union[DjangoProject, _Mapping]] = ..., executors: _Optional[int] = ..., note: _Optional[str] = ..., packages: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class AppReleases(_message.Message):
-    __slots__ = ("releases", "offers", "pieces", "stored", "installs_requirements")
+    __slots__ = ("releases", "offers", "pieces", "stored")
     RELEASES_FIELD_NUMBER: _ClassVar[int]
     OFFERS_FIELD_NUMBER: _ClassVar[int]
     PIECES_FIELD_NUMBER: _ClassVar[int]
     STORED_FIELD_NUMBER: _ClassVar[int]
-    INSTALLS_REQUIREMENTS_FIELD_NUMBER: _ClassVar[int]
     releases: _containers.RepeatedCompositeFieldContainer[AppRelease]
     offers: _containers.RepeatedCompositeFieldContainer[FilesOffer]
     pieces: str
     stored: bytes
-    installs_requirements: bool
-    def __init__(self, releases: _Optional[_Iterable[_Union[AppRelease, _Mapping]]] = ..., offers: _Optional[_Iterable[_Union[FilesOffer, _Mapping]]] = ..., pieces: _Optional[str] = ..., stored: _Optional[bytes] = ..., installs_requirements: bool = ...) -> None: ...
+    def __init__(self, releases: _Optional[_Iterable[_Union[AppRelease, _Mapping]]] = ..., offers: _Optional[_Iterable[_Union[FilesOffer, _Mapping]]] = ..., pieces: _Optional[str] = ..., stored: _Optional[bytes] = ...) -> None: ...
 
 class AppRequest(_message.Message):
     __slots__ = ("action", "name", "id", "settings", "number")

@@ -58,7 +58,7 @@ class FailureHandler(_message.Message):
     def __init__(self, function: _Optional[str] = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ...) -> None: ...
 
 class CallHeader(_message.Message):
-    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "takes_own_result", "client_id", "caller_reports", "may_move", "as_json", "is_awaited_over_http", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "keeps_files", "link_files", "outer_locks", "outer", "stay_bytes", "takes_kept_blobs", "has_futures", "can_send_values", "input_ids", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "plain_hashes", "first_hashes", "declared_options", "cleared_options", "chunk_size", "generations", "step", "schedule", "note", "queue", "database", "request_id", "executor_may_store")
+    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "takes_own_result", "client_id", "caller_reports", "may_move", "as_json", "is_awaited_over_http", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "link_files", "outer_locks", "outer", "stay_bytes", "has_futures", "can_send_values", "input_ids", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "plain_hashes", "first_hashes", "declared_options", "cleared_options", "chunk_size", "generations", "step", "schedule", "note", "queue", "database", "request_id", "executor_may_store")
     class OuterLocksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -118,12 +118,10 @@ class CallHeader(_message.Message):
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     HAS_FILES_FIELD_NUMBER: _ClassVar[int]
     HAS_REPLACED_FILES_FIELD_NUMBER: _ClassVar[int]
-    KEEPS_FILES_FIELD_NUMBER: _ClassVar[int]
     LINK_FILES_FIELD_NUMBER: _ClassVar[int]
     OUTER_LOCKS_FIELD_NUMBER: _ClassVar[int]
     OUTER_FIELD_NUMBER: _ClassVar[int]
     STAY_BYTES_FIELD_NUMBER: _ClassVar[int]
-    TAKES_KEPT_BLOBS_FIELD_NUMBER: _ClassVar[int]
     HAS_FUTURES_FIELD_NUMBER: _ClassVar[int]
     CAN_SEND_VALUES_FIELD_NUMBER: _ClassVar[int]
     INPUT_IDS_FIELD_NUMBER: _ClassVar[int]
@@ -170,12 +168,10 @@ class CallHeader(_message.Message):
     origin: str
     has_files: bool
     has_replaced_files: bool
-    keeps_files: bool
     link_files: bool
     outer_locks: _containers.ScalarMap[str, str]
     outer: OuterCall
     stay_bytes: int
-    takes_kept_blobs: bool
     has_futures: bool
     can_send_values: bool
     input_ids: _containers.ScalarMap[str, str]
@@ -198,7 +194,7 @@ class CallHeader(_message.Message):
     database: bytes
     request_id: int
     executor_may_store: bool
-    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., takes_own_result: bool = ..., client_id: _Optional[str] = ..., caller_reports: bool = ..., may_move: bool = ..., as_json: bool = ..., is_awaited_over_http: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., keeps_files: bool = ..., link_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., outer: _Optional[_Union[OuterCall, _Mapping]] = ..., stay_bytes: _Optional[int] = ..., takes_kept_blobs: bool = ..., has_futures: bool = ..., can_send_values: bool = ..., input_ids: _Optional[_Mapping[str, str]] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., plain_hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., first_hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ..., declared_options: _Optional[_Iterable[str]] = ..., cleared_options: _Optional[_Iterable[str]] = ..., chunk_size: _Optional[int] = ..., generations: _Optional[_Mapping[str, int]] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., queue: _Optional[str] = ..., database: _Optional[bytes] = ..., request_id: _Optional[int] = ..., executor_may_store: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., takes_own_result: bool = ..., client_id: _Optional[str] = ..., caller_reports: bool = ..., may_move: bool = ..., as_json: bool = ..., is_awaited_over_http: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., link_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., outer: _Optional[_Union[OuterCall, _Mapping]] = ..., stay_bytes: _Optional[int] = ..., has_futures: bool = ..., can_send_values: bool = ..., input_ids: _Optional[_Mapping[str, str]] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., plain_hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., first_hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ..., declared_options: _Optional[_Iterable[str]] = ..., cleared_options: _Optional[_Iterable[str]] = ..., chunk_size: _Optional[int] = ..., generations: _Optional[_Mapping[str, int]] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., queue: _Optional[str] = ..., database: _Optional[bytes] = ..., request_id: _Optional[int] = ..., executor_may_store: bool = ...) -> None: ...
 
 class OuterCall(_message.Message):
     __slots__ = ("ip", "tid", "priority")
@@ -481,7 +477,7 @@ class Answers(_message.Message):
     def __init__(self, caller: _Optional[str] = ..., stream: _Optional[int] = ..., number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., ids: _Optional[_Iterable[str]] = ..., values: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Run(_message.Message):
-    __slots__ = ("session", "first", "header", "functions", "codes", "ids", "arguments", "receipt", "oldest", "headers", "pin", "failures", "takes_blobs", "is_pinned")
+    __slots__ = ("session", "first", "header", "functions", "codes", "ids", "arguments", "receipt", "oldest", "headers", "failures", "is_pinned")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
     HEADER_FIELD_NUMBER: _ClassVar[int]
@@ -492,9 +488,7 @@ class Run(_message.Message):
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
     OLDEST_FIELD_NUMBER: _ClassVar[int]
     HEADERS_FIELD_NUMBER: _ClassVar[int]
-    PIN_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
-    TAKES_BLOBS_FIELD_NUMBER: _ClassVar[int]
     IS_PINNED_FIELD_NUMBER: _ClassVar[int]
     session: int
     first: int
@@ -506,11 +500,9 @@ class Run(_message.Message):
     receipt: Receipt
     oldest: int
     headers: _containers.RepeatedScalarFieldContainer[bytes]
-    pin: str
     failures: _containers.RepeatedScalarFieldContainer[int]
-    takes_blobs: bool
     is_pinned: bool
-    def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ..., headers: _Optional[_Iterable[bytes]] = ..., pin: _Optional[str] = ..., failures: _Optional[_Iterable[int]] = ..., takes_blobs: bool = ..., is_pinned: bool = ...) -> None: ...
+    def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ..., headers: _Optional[_Iterable[bytes]] = ..., failures: _Optional[_Iterable[int]] = ..., is_pinned: bool = ...) -> None: ...
 
 class BlobOrders(_message.Message):
     __slots__ = ("session", "remove", "keep", "writes")

@@ -43,14 +43,6 @@ class CallSource(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     CLIENT: _ClassVar[CallSource]
     STORAGE: _ClassVar[CallSource]
-
-class Cancel(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    DO_NOT: _ClassVar[Cancel]
-    WAITING: _ClassVar[Cancel]
-    RUNNING: _ClassVar[Cancel]
-    STREAM: _ClassVar[Cancel]
-    NOT_YET: _ClassVar[Cancel]
 REGULAR: ExecutionType
 MULTIEXEC: ExecutionType
 DEFAULT: SerializerType
@@ -73,11 +65,6 @@ SINGLE: ConsistencyType
 MULTI: ConsistencyType
 CLIENT: CallSource
 STORAGE: CallSource
-DO_NOT: Cancel
-WAITING: Cancel
-RUNNING: Cancel
-STREAM: Cancel
-NOT_YET: Cancel
 
 class Function(_message.Message):
     __slots__ = ("name", "body", "expires", "signature", "program", "kind", "batch_size", "batch_wait_s", "replicas", "owner", "is_resent")
@@ -114,7 +101,6 @@ class RemoteError(_message.Message):
         TIME_LIMIT: _ClassVar[RemoteError.Cause]
         NOT_STARTED: _ClassVar[RemoteError.Cause]
         CANCELLED: _ClassVar[RemoteError.Cause]
-        NOT_SHARED: _ClassVar[RemoteError.Cause]
         BAD_ARGUMENTS: _ClassVar[RemoteError.Cause]
         OUT_OF_MEMORY: _ClassVar[RemoteError.Cause]
         RESULT_LOST: _ClassVar[RemoteError.Cause]
@@ -123,7 +109,6 @@ class RemoteError(_message.Message):
     TIME_LIMIT: RemoteError.Cause
     NOT_STARTED: RemoteError.Cause
     CANCELLED: RemoteError.Cause
-    NOT_SHARED: RemoteError.Cause
     BAD_ARGUMENTS: RemoteError.Cause
     OUT_OF_MEMORY: RemoteError.Cause
     RESULT_LOST: RemoteError.Cause
@@ -290,7 +275,7 @@ class SourceLines(_message.Message):
     def __init__(self, file: _Optional[str] = ..., first: _Optional[int] = ..., text: _Optional[str] = ..., functions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Arguments(_message.Message):
-    __slots__ = ("values", "keywords", "hash", "origin", "dependencies", "called_with", "indexes", "inputs", "definitions")
+    __slots__ = ("values", "keywords", "hash", "dependencies", "called_with", "indexes", "inputs", "definitions")
     class InputsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -301,7 +286,6 @@ class Arguments(_message.Message):
     VALUES_FIELD_NUMBER: _ClassVar[int]
     KEYWORDS_FIELD_NUMBER: _ClassVar[int]
     HASH_FIELD_NUMBER: _ClassVar[int]
-    ORIGIN_FIELD_NUMBER: _ClassVar[int]
     DEPENDENCIES_FIELD_NUMBER: _ClassVar[int]
     CALLED_WITH_FIELD_NUMBER: _ClassVar[int]
     INDEXES_FIELD_NUMBER: _ClassVar[int]
@@ -310,16 +294,15 @@ class Arguments(_message.Message):
     values: _containers.RepeatedCompositeFieldContainer[Value]
     keywords: _containers.RepeatedScalarFieldContainer[str]
     hash: bytes
-    origin: str
     dependencies: _containers.RepeatedCompositeFieldContainer[_shared_pb2.KeyVersion]
     called_with: _containers.RepeatedScalarFieldContainer[str]
     indexes: _containers.RepeatedScalarFieldContainer[int]
     inputs: _containers.ScalarMap[str, bytes]
     definitions: bytes
-    def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ..., origin: _Optional[str] = ..., dependencies: _Optional[_Iterable[_Union[_shared_pb2.KeyVersion, _Mapping]]] = ..., called_with: _Optional[_Iterable[str]] = ..., indexes: _Optional[_Iterable[int]] = ..., inputs: _Optional[_Mapping[str, bytes]] = ..., definitions: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ..., dependencies: _Optional[_Iterable[_Union[_shared_pb2.KeyVersion, _Mapping]]] = ..., called_with: _Optional[_Iterable[str]] = ..., indexes: _Optional[_Iterable[int]] = ..., inputs: _Optional[_Mapping[str, bytes]] = ..., definitions: _Optional[bytes] = ...) -> None: ...
 
 class FunctionCall(_message.Message):
-    __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "depth", "id", "reply_to", "priority", "time_limit_ms", "cancel", "once", "attempt", "temporary", "as_json", "traceparent", "meaning", "kind", "prints", "stream", "read", "calls", "function")
+    __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "depth")
     NAME_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -328,23 +311,6 @@ class FunctionCall(_message.Message):
     LOCATIONS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_HINT_FIELD_NUMBER: _ClassVar[int]
     DEPTH_FIELD_NUMBER: _ClassVar[int]
-    ID_FIELD_NUMBER: _ClassVar[int]
-    REPLY_TO_FIELD_NUMBER: _ClassVar[int]
-    PRIORITY_FIELD_NUMBER: _ClassVar[int]
-    TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
-    CANCEL_FIELD_NUMBER: _ClassVar[int]
-    ONCE_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
-    TEMPORARY_FIELD_NUMBER: _ClassVar[int]
-    AS_JSON_FIELD_NUMBER: _ClassVar[int]
-    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
-    MEANING_FIELD_NUMBER: _ClassVar[int]
-    KIND_FIELD_NUMBER: _ClassVar[int]
-    PRINTS_FIELD_NUMBER: _ClassVar[int]
-    STREAM_FIELD_NUMBER: _ClassVar[int]
-    READ_FIELD_NUMBER: _ClassVar[int]
-    CALLS_FIELD_NUMBER: _ClassVar[int]
-    FUNCTION_FIELD_NUMBER: _ClassVar[int]
     name: str
     request_id: int
     arguments: Arguments
@@ -353,24 +319,7 @@ class FunctionCall(_message.Message):
     locations: _containers.RepeatedScalarFieldContainer[str]
     source_hint: CallSource
     depth: int
-    id: str
-    reply_to: str
-    priority: int
-    time_limit_ms: int
-    cancel: Cancel
-    once: str
-    attempt: int
-    temporary: bool
-    as_json: bool
-    traceparent: str
-    meaning: str
-    kind: str
-    prints: int
-    stream: bool
-    read: int
-    calls: _containers.RepeatedScalarFieldContainer[bytes]
-    function: bytes
-    def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., depth: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, str]] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., temporary: bool = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., kind: _Optional[str] = ..., prints: _Optional[int] = ..., stream: bool = ..., read: _Optional[int] = ..., calls: _Optional[_Iterable[bytes]] = ..., function: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., depth: _Optional[int] = ...) -> None: ...
 
 class Progress(_message.Message):
     __slots__ = ("source", "number", "item", "lines", "is_start", "work", "arguments", "record", "read", "warning")
@@ -477,7 +426,7 @@ class Dag(_message.Message):
     def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., callees: _Optional[_Iterable[str]] = ..., callee_kinds: _Optional[_Iterable[str]] = ..., traced: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ..., program: _Optional[str] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class DagCall(_message.Message):
-    __slots__ = ("name", "function_args", "response_address", "consistency", "output_key", "client_id", "continuation", "depth", "id", "reply_to", "priority", "time_limit_ms", "once", "attempt", "as_json", "traceparent", "meaning", "prints", "inputs")
+    __slots__ = ("name", "function_args", "response_address", "consistency", "output_key", "client_id", "continuation", "depth", "inputs")
     class FunctionArgsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -500,16 +449,6 @@ class DagCall(_message.Message):
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     CONTINUATION_FIELD_NUMBER: _ClassVar[int]
     DEPTH_FIELD_NUMBER: _ClassVar[int]
-    ID_FIELD_NUMBER: _ClassVar[int]
-    REPLY_TO_FIELD_NUMBER: _ClassVar[int]
-    PRIORITY_FIELD_NUMBER: _ClassVar[int]
-    TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
-    ONCE_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
-    AS_JSON_FIELD_NUMBER: _ClassVar[int]
-    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
-    MEANING_FIELD_NUMBER: _ClassVar[int]
-    PRINTS_FIELD_NUMBER: _ClassVar[int]
     INPUTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     function_args: _containers.MessageMap[str, Arguments]
@@ -519,18 +458,8 @@ class DagCall(_message.Message):
     client_id: str
     continuation: Continuation
     depth: int
-    id: str
-    reply_to: str
-    priority: int
-    time_limit_ms: int
-    once: str
-    attempt: int
-    as_json: bool
-    traceparent: str
-    meaning: str
-    prints: int
     inputs: _containers.ScalarMap[str, bytes]
-    def __init__(self, name: _Optional[str] = ..., function_args: _Optional[_Mapping[str, Arguments]] = ..., response_address: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., output_key: _Optional[str] = ..., client_id: _Optional[str] = ..., continuation: _Optional[_Union[Continuation, _Mapping]] = ..., depth: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., prints: _Optional[int] = ..., inputs: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., function_args: _Optional[_Mapping[str, Arguments]] = ..., response_address: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., output_key: _Optional[str] = ..., client_id: _Optional[str] = ..., continuation: _Optional[_Union[Continuation, _Mapping]] = ..., depth: _Optional[int] = ..., inputs: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Continuation(_message.Message):
     __slots__ = ("name", "id", "result", "call")

@@ -17,8 +17,9 @@ from google.protobuf.message import DecodeError, Message
 from ray_sched import errors
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES
+from ray_sched.wire.versions import type_named
 
-WANTS_REASON: Final = b"ray_sched:reason"
+WANTS_REASON: Final = type_named("reason")
 
 PROGRAM: Final = b"ray_sched:program "
 """The prefix of a connect request that reports a program: see `core/calls/programs.py`.
@@ -37,7 +38,7 @@ MAX_UNREAD_ITEMS: Final = 256
 MAX_UNREAD_BYTES: Final = 1 << 22
 """A generator also blocks while this many bytes of its items are unread."""
 ACCEPTED: Final = bytes(8)
-"""Requests with a `reply_to` have an 8-byte number in their envelope. A reply with this number lists the
+"""Requests with calls have an 8-byte number in their envelope. A reply with this number lists the
 numbers of all requests that were accepted since the last such reply."""
 WORKING: Final = b"\xff" * 8
 """A reply with this number answers nothing. It says that requests of this client take longer."""

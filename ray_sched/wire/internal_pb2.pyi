@@ -15,7 +15,7 @@ CPU: ExecutorType
 GPU: ExecutorType
 
 class ThreadStatus(_message.Message):
-    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "pid", "state_number", "open", "least_depth", "takes_any", "is_late", "run_times", "busy", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt", "origin", "is_departing", "blobs", "kept", "reads_stored_arguments", "is_ending", "stopping_runs", "stateless", "store", "foreign_runs", "occupancy", "is_extra", "labels", "memory_bytes", "cache_events")
+    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "protocol", "version", "unnumbered_session", "pid", "state_number", "open", "least_depth", "takes_any", "is_late", "run_times", "busy", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt", "origin", "is_departing", "blobs", "kept", "is_ending", "stopping_runs", "stateless", "store", "foreign_runs", "occupancy", "is_extra", "labels", "memory_bytes", "cache_events")
     class StatelessEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -40,6 +40,9 @@ class ThreadStatus(_message.Message):
     KIND_FIELD_NUMBER: _ClassVar[int]
     SERVES_OURS_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    UNNUMBERED_SESSION_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
     STATE_NUMBER_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
@@ -57,7 +60,6 @@ class ThreadStatus(_message.Message):
     IS_DEPARTING_FIELD_NUMBER: _ClassVar[int]
     BLOBS_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
-    READS_STORED_ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
     IS_ENDING_FIELD_NUMBER: _ClassVar[int]
     STOPPING_RUNS_FIELD_NUMBER: _ClassVar[int]
     STATELESS_FIELD_NUMBER: _ClassVar[int]
@@ -78,6 +80,9 @@ class ThreadStatus(_message.Message):
     kind: str
     serves_ours: bool
     session: int
+    protocol: int
+    version: str
+    unnumbered_session: int
     pid: int
     state_number: int
     open: int
@@ -95,7 +100,6 @@ class ThreadStatus(_message.Message):
     is_departing: bool
     blobs: _containers.RepeatedScalarFieldContainer[str]
     kept: _containers.RepeatedCompositeFieldContainer[_calls_pb2.KeptBlob]
-    reads_stored_arguments: bool
     is_ending: bool
     stopping_runs: _containers.RepeatedScalarFieldContainer[int]
     stateless: _containers.ScalarMap[str, int]
@@ -106,7 +110,7 @@ class ThreadStatus(_message.Message):
     labels: _containers.ScalarMap[str, str]
     memory_bytes: int
     cache_events: _containers.RepeatedCompositeFieldContainer[CacheEvent]
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., state_number: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., reads_stored_arguments: bool = ..., is_ending: bool = ..., stopping_runs: _Optional[_Iterable[int]] = ..., stateless: _Optional[_Mapping[str, int]] = ..., store: _Optional[_Union[StoreName, _Mapping]] = ..., foreign_runs: _Optional[int] = ..., occupancy: _Optional[int] = ..., is_extra: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., memory_bytes: _Optional[int] = ..., cache_events: _Optional[_Iterable[_Union[CacheEvent, _Mapping]]] = ...) -> None: ...
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., protocol: _Optional[int] = ..., version: _Optional[str] = ..., unnumbered_session: _Optional[int] = ..., pid: _Optional[int] = ..., state_number: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., is_ending: bool = ..., stopping_runs: _Optional[_Iterable[int]] = ..., stateless: _Optional[_Mapping[str, int]] = ..., store: _Optional[_Union[StoreName, _Mapping]] = ..., foreign_runs: _Optional[int] = ..., occupancy: _Optional[int] = ..., is_extra: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., memory_bytes: _Optional[int] = ..., cache_events: _Optional[_Iterable[_Union[CacheEvent, _Mapping]]] = ...) -> None: ...
 
 class CacheEvent(_message.Message):
     __slots__ = ("key", "is_cached", "fetch_us")
@@ -152,7 +156,7 @@ class SchedulerStatus(_message.Message):
     def __init__(self, dags: _Optional[_Iterable[str]] = ..., function_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ..., more_dags: _Optional[_Iterable[str]] = ..., more_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ..., sender: _Optional[_Union[Sender, _Mapping]] = ...) -> None: ...
 
 class Sender(_message.Message):
-    __slots__ = ("address", "name", "store", "catalog_version", "is_joined", "joins_receiver", "members")
+    __slots__ = ("address", "name", "store", "catalog_version", "is_joined", "joins_receiver", "members", "protocol", "version")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STORE_FIELD_NUMBER: _ClassVar[int]
@@ -160,6 +164,8 @@ class Sender(_message.Message):
     IS_JOINED_FIELD_NUMBER: _ClassVar[int]
     JOINS_RECEIVER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     address: str
     name: str
     store: StoreName
@@ -167,7 +173,9 @@ class Sender(_message.Message):
     is_joined: bool
     joins_receiver: bool
     members: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, address: _Optional[str] = ..., name: _Optional[str] = ..., store: _Optional[_Union[StoreName, _Mapping]] = ..., catalog_version: _Optional[int] = ..., is_joined: bool = ..., joins_receiver: bool = ..., members: _Optional[_Iterable[str]] = ...) -> None: ...
+    protocol: int
+    version: str
+    def __init__(self, address: _Optional[str] = ..., name: _Optional[str] = ..., store: _Optional[_Union[StoreName, _Mapping]] = ..., catalog_version: _Optional[int] = ..., is_joined: bool = ..., joins_receiver: bool = ..., members: _Optional[_Iterable[str]] = ..., protocol: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
 
 class StoreName(_message.Message):
     __slots__ = ("address", "identity")

@@ -9,7 +9,7 @@ from typing import NamedTuple
 class Membership(NamedTuple):
     """A group's address, its primary and the live members.
 
-    Addresses are `HOST`, or `HOST:PORT` on high ports. Groups up to version 0.4 leave all fields empty.
+    Addresses are `HOST`, or `HOST:PORT` on high ports. For a Cloudburst scheduler, all fields are empty.
     """
 
     address: str = ""

@@ -1,64 +1,50 @@
 """The types of the native messages (`calls.proto`, `jobs.proto`).
 
 A message of the Cloudburst protocol has one part, and its port says what it is. A native one has its type as
-a second part. Only `ANSWERS` is the first part, in the place of a call's id (see `answer_forms.py`).
+a second part. Only `ANSWERS` and `LEAVE` are the first part.
 """
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from ray_sched.wire.versions import type_named
+
 # Requests to the scheduler's port for calls.
-SUBMIT: Final = b"ray_sched:submit"
-CONFIRMATION: Final = b"ray_sched:confirmation"
-LOOKUP: Final = b"ray_sched:lookup"
-LIST_JOBS: Final = b"ray_sched:list-jobs"
-RETRY: Final = b"ray_sched:retry"
-RUN_NOW: Final = b"ray_sched:run-now"
-SCHEDULE: Final = b"ray_sched:schedule"
-UNSCHEDULE: Final = b"ray_sched:unschedule"
-LIST_SCHEDULES: Final = b"ray_sched:list-schedules"
-READ_HISTORY: Final = b"ray_sched:read-history"
-SET_LIMIT: Final = b"ray_sched:set-limit"
-SET_PAUSE: Final = b"ray_sched:set-pause"
-LIST_PAUSES: Final = b"ray_sched:list-pauses"
-USES: Final = b"ray_sched:uses"
-LOCATE: Final = b"ray_sched:locate"
-RELEASE: Final = b"ray_sched:release"
-APPS: Final = b"ray_sched:apps"
-REPORT: Final = b"ray_sched:report"
+SUBMIT: Final = type_named("submit")
+CONFIRMATION: Final = type_named("confirmation")
+LOOKUP: Final = type_named("lookup")
+LIST_JOBS: Final = type_named("list-jobs")
+RETRY: Final = type_named("retry")
+RUN_NOW: Final = type_named("run-now")
+SCHEDULE: Final = type_named("schedule")
+UNSCHEDULE: Final = type_named("unschedule")
+LIST_SCHEDULES: Final = type_named("list-schedules")
+READ_HISTORY: Final = type_named("read-history")
+SET_LIMIT: Final = type_named("set-limit")
+SET_PAUSE: Final = type_named("set-pause")
+LIST_PAUSES: Final = type_named("list-pauses")
+USES: Final = type_named("uses")
+LOCATE: Final = type_named("locate")
+RELEASE: Final = type_named("release")
+APPS: Final = type_named("apps")
+REPORT: Final = type_named("report")
 
 # Requests to the scheduler's port for calls, and messages to an executor's port for calls.
-CANCELLATION: Final = b"ray_sched:cancellation"
-CREDIT: Final = b"ray_sched:credit"
+CANCELLATION: Final = type_named("cancellation")
+CREDIT: Final = type_named("credit")
 
-BLOB_ORDERS: Final = b"ray_sched:blob-orders"
-RECALL: Final = b"ray_sched:recall"
-RUN: Final = b"ray_sched:run"
-ANSWERS: Final = b"ray_sched:answers"
-LEAVE: Final = b"ray_sched:leave"
+BLOB_ORDERS: Final = type_named("blob-orders")
+RECALL: Final = type_named("recall")
+RUN: Final = type_named("run")
+ANSWERS: Final = type_named("answers")
+LEAVE: Final = type_named("leave")
 """To a client's address for results, with an empty body: this member stops, so move to another one."""
 
-OWNS_CALLS: Final = "owns-calls"
-"""Follows the versions in the reply to a connect request if the group takes these messages."""
-HAS_JOBS: Final = "jobs"
-"""In the connect reply: the group knows delays, schedules, limits and locks. Older groups ignore them."""
-PAUSES: Final = "pauses"
-"""In the connect reply: the group can pause calls."""
-RUNS_NOW: Final = "run-now"
-"""In the connect reply: the group takes `RUN_NOW`."""
-OPTIONS: Final = "options="
-"""In the connect reply: the names of the options that the group knows follow, with commas."""
-GIVEN_VALUES: Final = "given-values"
-"""In the connect reply: the group frees large arguments, and executors read them from the store."""
-BLOCKS: Final = "blocks"
-"""In the connect reply: the group takes the items of a map in blocks."""
-PARTS: Final = "parts"
-"""In the connect reply: the group reads `Value.parts`."""
-LINKS_FILES: Final = "links-files"
-"""In the connect reply: calls with an idempotency key may use `CallHeader.link_files`."""
+ONLY_NATIVE: Final = "only-ours"
+"""In the connect reply: the group has no Cloudburst executor, store or management node."""
 EXECUTORS: Final = "executors="
-"""In the connect reply: the two numbers of `ExecutorCounts` follow, with a comma."""
+"""In the connect reply: the fields of `ExecutorCounts` follow, with commas."""
 MAX_MESSAGE: Final = "max-message-bytes="
 """In the connect reply: the group's `scheduler.max_message_bytes` follows."""
 ANNA: Final = "anna"
@@ -88,11 +74,11 @@ class ExecutorCounts(NamedTuple):
 
     @classmethod
     def parse(cls, about: str) -> ExecutorCounts:
-        """Read the counts in a connect reply. Earlier versions have none."""
+        """Read the counts in a connect reply. That of a Cloudburst scheduler has none."""
         for word in about.split():
             if word.startswith(EXECUTORS):
-                present, most, *flags = map(int, word.removeprefix(EXECUTORS).split(","))
-                return cls(present, most, any(flags[:1]))
+                present, most, are_native = map(int, word.removeprefix(EXECUTORS).split(","))
+                return cls(present, most, bool(are_native))
         return cls()
 
     def __str__(self) -> str:

@@ -133,12 +133,11 @@ def receive_batch(
 
 # --- addresses ---
 
-_KEY: Final = r"(?:/([0-9a-f]{64})|\+\d{1,5})?"
+_KEY: Final = r"(?:/([0-9a-f]{64}))?"
 LITERAL_ADDRESS: Final = re.compile(
     r"tcp://(\[[0-9A-Fa-f:.]{2,64}\]|\d{1,3}(?:\.\d{1,3}){3}):(\d{1,5})" + _KEY
 )
-"""IP address, port, and the port's public key if the group uses CURVE (see `curve`). Clients of 0.2 may add
-`+PORT`, which is ignored."""
+"""IP address, port, and the port's public key if the group uses CURVE (see `curve`)."""
 ADDRESS: Final = re.compile(r"tcp://(\[[0-9A-Fa-f:.]{2,64}\]|[A-Za-z0-9._-]{1,253}):(\d{1,5})" + _KEY)
 """A ZeroMQ address with an IP address or a host name."""
 REFUSAL_S: Final = 3.0

@@ -242,7 +242,7 @@ def requested(web: HttpCalls, name: str, options: Options = DEFAULTS) -> tuple[s
     async def request() -> Any:
         with web.receiving():
             return await web.respond(
-                cb.FunctionCall(name=name, as_json=True), (), WAIT_S, "", options, asyncio.Event().wait
+                cb.FunctionCall(name=name), (), WAIT_S, "", options, asyncio.Event().wait
             )
 
     response = asyncio.run(request())
@@ -278,7 +278,7 @@ def test_http_calls_with_a_key_share_a_result_past_the_ingress(web: HttpCalls) -
 def test_the_result_of_an_http_job_is_read_past_the_ingress(machine: Machine, web: HttpCalls) -> None:
     async def run() -> None:
         with web.receiving():
-            id = await web.start(cb.FunctionCall(name="json", as_json=True))
+            id = await web.start(cb.FunctionCall(name="json"))
             assert json.loads(json_of_state(state_of(id, await web.result(id))))["result"] == ["a" * SIZE]
         assert (
             machine.client.submit(lambda texts: len(texts[0]), machine.client.future(id)).result(WAIT_S)

@@ -64,7 +64,7 @@ def test_an_http_job_has_its_argument_in_the_store(machine: Machine, kind: Any) 
         return f"{type(given).__name__} {len(given)}"
 
     async def run() -> bytes:
-        call = cb.FunctionCall(name="describe", as_json=True)
+        call = cb.FunctionCall(name="describe")
         call.arguments.values.add(body=json.dumps(["a" * SIZE, 1]).encode(), type=kind, whole=True)
         with contextlib.closing(HttpCalls(machine.config)) as web, web.receiving():
             return (await web.result(await web.start(call))).body
@@ -84,7 +84,7 @@ def test_a_large_http_body_does_not_pass_the_ingress(
     machine: Machine, is_far: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def run() -> None:
-        call = cb.FunctionCall(name="length", as_json=True)
+        call = cb.FunctionCall(name="length")
         bodies = [(call.arguments.values.add(type=cb.BYTES), memoryview(bytes(SIZE)))]
         with contextlib.closing(HttpCalls(machine.config)) as web, web.receiving():
             response = await web.respond(call, bodies, WAIT_S, "", DEFAULTS, asyncio.Event().wait)

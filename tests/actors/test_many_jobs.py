@@ -18,7 +18,6 @@ import ray_sched
 from ray_sched.cli import job_commands
 from ray_sched.cli.main import main
 from ray_sched.client import jobs
-from ray_sched.wire import jobs_pb2
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")
@@ -141,24 +140,6 @@ def test_a_command_runs_a_job_or_a_schedule_now(client: Any, command: Command) -
     assert (command("run-now", job.id)[0], command("run-now")[0]) == (1, 2)
     client.schedule("leap day", client.function(abs), "0 0 29 2 *", [-2])
     assert client.future(command("run-now", "--schedule", "leap day")[1].split()[0]).result(WAIT_S) == 2
-
-
-def test_an_older_group_never_ignores_a_filter(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    ask = jobs.JobRequests._ask
-
-    def ask_older(self: Any, kind: bytes, message: Any, *rest: Any) -> Any:
-        assert isinstance(message, jobs_pb2.ListJobs), "nothing may be cancelled or retried"
-        known = jobs_pb2.ListJobs(state=message.state, function=message.function)
-        return jobs_pb2.JobPage(jobs=ask(self, kind, known, *rest).jobs)
-
-    client.function(abs, name="spared").options(delay_s=3600).enqueue(1)
-    monkeypatch.setattr(jobs.JobRequests, "_ask", ask_older)
-    for act in client.jobs, client.cancel, client.retry, client.failures:
-        for name in "search", "error_type":
-            with pytest.raises(ray_sched.BadMessageError, match="upgrade it"):
-                act(**{name: "KeyError"})
-    assert client.jobs(function="spared", older_than=timedelta(hours=1)) == []
-    assert states(client, "spared") == {"waiting": 1}
 
 
 def test_a_selection_that_makes_no_sense_is_refused(client: Any, command: Command) -> None:

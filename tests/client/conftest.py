@@ -13,7 +13,6 @@ import zmq
 
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import connect
-from ray_sched.client.options import NAMES
 from ray_sched.core.calls.states import SENT
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.server import KvsServer
@@ -22,7 +21,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2, message_types, ports
 from ray_sched.wire.codec import WANTS_REASON, Reply
-from ray_sched.wire.versions import ONLY_NATIVE, Versions
+from ray_sched.wire.versions import Versions
 from tests.addresses import module_addresses
 from tests.waiting import WAIT_S
 
@@ -30,10 +29,10 @@ IP, KVS_IP, LOCAL_IP = module_addresses(__name__, 3)
 """Each process of pytest has its own addresses, because it runs the files of this folder at the same time."""
 
 OK = cb.GenericResponse(success=True).SerializeToString()
-MIXED = f"{message_types.OWNS_CALLS} {message_types.BLOCKS} {message_types.OPTIONS}{','.join(NAMES)}"
+MIXED = str(message_types.ExecutorCounts())
 """For the fixture `about`: a group that may have Cloudburst programs."""
-OURS = f"{ONLY_NATIVE} {MIXED}"
-"""For the fixture `about`: a group of this version without Cloudburst programs."""
+OURS = f"{message_types.ONLY_NATIVE} {MIXED}"
+"""For the fixture `about`: a group without Cloudburst programs."""
 
 
 class FakeScheduler:

@@ -12,7 +12,7 @@ import pytest
 from ray_sched.client.options import DECLARED, DEFAULTS, NAMES, Changes, Options
 from ray_sched.errors import BadMessageError
 from ray_sched.wire.calls_pb2 import CallOptions
-from tests.client.conftest import OURS, FakeIngress
+from tests.client.conftest import FakeIngress
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=timezone.utc)
 
@@ -103,12 +103,3 @@ def test_none_is_no_value_of_an_option_with_another_default(name: str) -> None:
     changes: Any = {name: None}
     with pytest.raises(BadMessageError, match=f"{name} must be .*, got None"):
         DEFAULTS.changed(changes)
-
-
-@pytest.mark.parametrize("about", [OURS.replace(",priority", "").replace(",lock", ",of_later_versions")])
-def test_an_option_that_the_group_does_not_name_is_refused(ingress: FakeIngress) -> None:
-    function = ingress.client.function(abs)
-    with pytest.raises(BadMessageError, match="without the option priority or lock: upgrade"):
-        function.options(priority=1, lock="a", retries=1)(1)
-    function.options(priority=0, limit="a")(1)
-    assert ingress.next_call().header.options.limit == "a"

@@ -23,7 +23,9 @@ from ray_sched.errors import OtherPythonError
 from ray_sched.serialization import own_modules, unpickling
 from ray_sched.serialization.values import dumps, from_value, loads, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import WANTS_REASON
 from ray_sched.wire.ports import CONNECT, tcp
+from ray_sched.wire.versions import Versions
 from tests.addresses import module_address
 
 HOST = module_address(__name__)
@@ -111,9 +113,9 @@ def group_with_other_python() -> Iterator[list[bytes]]:
         while not stopping.is_set():
             if socket.poll(20):
                 *envelope, body = socket.recv_multipart()
-                if body != b"ray_sched:reason":
+                if body != WANTS_REASON:
                     others.append(body)
-                socket.send_multipart([*envelope, HOST.encode(), b"3.99 0.1.0"])
+                socket.send_multipart([*envelope, HOST.encode(), str(Versions("3.99", "0.8.0")).encode()])
 
     with zmq.Context() as context, context.socket(zmq.ROUTER) as socket:
         socket.linger = 0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pickle
 import subprocess
 import sys
 
@@ -30,10 +29,6 @@ def test_a_version_that_was_not_tested_is_refused_unless_it_is_allowed(
 def test_tested_versions_are_accepted(installed: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.metadata.version", lambda package: installed)
     ray_environment.check_version()
-
-
-def test_the_actor_classes_of_a_group_of_an_earlier_version_can_be_loaded() -> None:
-    assert pickle.loads(b"cray_sched.cluster.ray_environment\n_postpone_serializers\n)R.") is None
 
 
 def test_an_own_cluster_inherits_nothing_of_another_one(monkeypatch: pytest.MonkeyPatch) -> None:

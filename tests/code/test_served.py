@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.client.peers.older import CloudburstPeer
+from ray_sched.client.peers.cloudburst import CloudburstPeer
 from ray_sched.client.uploads.registration import Registration
 from ray_sched.code import served
 from ray_sched.code.served import results_of_batch, with_settings

@@ -193,7 +193,7 @@ def test_the_ingress_removes_the_stored_arguments_of_a_refused_call() -> None:
 
 def test_a_job_that_is_run_again_has_no_client_to_notify(stopped: Head) -> None:
     head = stopped.up()
-    fields = {"retries": 1, "keeps_files": True, "has_files": True, "has_replaced_files": True}
+    fields = {"retries": 1, "has_files": True, "has_replaced_files": True}
     head.submit("a", caller=CLIENT, reply_to=ADDRESS, **fields)
     head.fail()
     head.later(60)

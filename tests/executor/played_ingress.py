@@ -28,7 +28,6 @@ class PlayedIngress:
     def __init__(self, ip: str) -> None:
         self.confirms = True
         """Whether a leaving executor gets its receipt."""
-        self.takes_blobs = True
         self.sessions: dict[int, int] = {}
         self.progress = defaultdict[int, list[cb.Progress]](list)
         self.outcomes: dict[int, pb.Outcome] = {}
@@ -56,7 +55,6 @@ class PlayedIngress:
         with self._changed:
             numbers = [self.skip(tid) for _ in arguments]
             run = pb.Run(
-                takes_blobs=self.takes_blobs,
                 session=self.sessions[tid], first=numbers[0], header=header.SerializeToString(),
                 functions=functions, ids=[f"id-{number}" for number in numbers],
                 arguments=[each.SerializeToString() for each in arguments],
@@ -64,14 +62,13 @@ class PlayedIngress:
             self.push(run, message_types.RUN, tid)
         return numbers
 
-    def batch(self, calls: Sequence[tuple[pb.CallHeader, Message]], pin: str = "") -> list[int]:
+    def batch(self, calls: Sequence[tuple[pb.CallHeader, Message]]) -> list[int]:
         """Send calls as one batch."""
         with self._changed:
             numbers = [self.skip() for _ in calls]
             run = pb.Run(
-                takes_blobs=self.takes_blobs,
                 session=self.sessions[0], first=numbers[0], ids=[f"id-{number}" for number in numbers],
-                pin=pin, headers=[header.SerializeToString() for header, _ in calls],
+                headers=[header.SerializeToString() for header, _ in calls],
                 arguments=[arguments.SerializeToString() for _, arguments in calls],
             )  # fmt: skip
             self.push(run, message_types.RUN)

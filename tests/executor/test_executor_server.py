@@ -22,6 +22,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import ports
+from ray_sched.wire.versions import PROTOCOL, Versions
 from tests.executor.bench import Bench, both_ways, chain, failure, schedule_of
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import Mailbox
@@ -47,7 +48,13 @@ def test_an_executor_reports_its_start(bench: Bench) -> None:
     assert status.origin.startswith(f"tcp://{bench.ip}:")
     status.ClearField("origin")
     assert status == internal.ThreadStatus(
-        ip=bench.ip, tid=3, running=True, type=internal.GPU, pid=os.getpid(), reads_stored_arguments=True
+        ip=bench.ip,
+        tid=3,
+        running=True,
+        type=internal.GPU,
+        pid=os.getpid(),
+        protocol=PROTOCOL,
+        version=Versions.here().ray_sched,
     )
 
 

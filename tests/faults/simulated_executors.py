@@ -22,6 +22,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RECALL, RUN
+from ray_sched.wire.versions import PROTOCOL
 from tests.faults import simulated_arguments, simulated_sizes
 from tests.faults.simulated_machines import Machine
 from tests.faults.simulated_nested import NestedCalls
@@ -196,7 +197,7 @@ class Executor(_AnyExecutor):
         status = internal.ThreadStatus(
             ip=ip, tid=tid, running=running and not self.has_left, process=self._process, pid=self.pid,
             origin=self.origin, is_departing=self.is_departing, is_ending=self._is_ending,
-            reads_stored_arguments=True, memory_bytes=NODE_MEMORY, **of_blobs,
+            protocol=PROTOCOL, memory_bytes=NODE_MEMORY, **of_blobs,
         )  # fmt: skip
         self._load.fill_state(status)
         if not of_blobs and self.pid % 3:  # some processes do without the number, as those of 0.3 do

@@ -292,14 +292,14 @@ class Program(Process):
         header = pb.CallHeader(
             name=work.name, is_dag=work.name in DAGS, options=work.options.message(), caller=self.id,
             reply_to=self.reply_to, result_key=work.result_key, stream=work.is_stream, caller_reports=True,
-            has_files=work.has_files, keeps_files=True, depth=parent.header.depth + 1 if parent else 0,
+            has_files=work.has_files, depth=parent.header.depth + 1 if parent else 0,
         )  # fmt: skip
         header.stay_bytes, header.takes_own_result = LARGE_BYTES, bool(work.result_key)
         header.has_futures = bool(work.inputs)
         if work.inputs and work.options.key:  # without `future_places`, so nobody compares the inputs
             header.hashes[""].call = future.id
         if work.continuation:
-            following = cb.DagCall(output_key=work.result_key, reply_to=self.reply_to)
+            following = cb.DagCall(output_key=work.result_key)
             header.continuation.MergeFrom(cb.Continuation(name=work.continuation, call=following))
         arguments = arguments_of(work, work.has_files).SerializeToString()
         call = self._open(future, header.SerializeToString(), arguments)

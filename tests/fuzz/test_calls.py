@@ -26,6 +26,7 @@ from ray_sched.serialization.values import dumps
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire.versions import PROTOCOL
 from tests.dags import dag
 from tests.fuzz.inputs import NOWHERE
 from tests.world.world import World
@@ -107,7 +108,9 @@ class Fuzzed(World):
         session = self.owner.sessions.by_address.get((NOWHERE, tid))
         usual = {"running": True, "session": 7, "pid": 1, "last_run": session.sent if session else 0}
         usual["oldest_report"] = reports[0].number if reports else 0
-        status = internal.ThreadStatus(ip=NOWHERE, tid=tid, reports=reports, **usual | fields)
+        status = internal.ThreadStatus(
+            ip=NOWHERE, tid=tid, reports=reports, protocol=PROTOCOL, **usual | fields
+        )
         with suppress(RaySchedError):
             self.handler.executors.on_status(status.SerializeToString(), self.now)
 
@@ -266,15 +269,19 @@ def test_no_message_about_calls_costs_more_than_itself(caplog: pytest.LogCapture
 def test_a_key_stays_with_a_call_that_is_continued(tmp_path: Path) -> None:
     """The fuzzing has found this, but rarely does."""
     then = cb.Continuation(name="tree", call=cb.DagCall(output_key="end"))
-    call = cb.DagCall(name="chain", once="key", continuation=then)
+    header = pb.CallHeader(name="chain", is_dag=True, options={"key": "key"}, continuation=then)
+
+    def submit(id: str) -> pb.Submit:
+        return pb.Submit(batches=[pb.Batch(header=header.SerializeToString(), ids=[id], arguments=[b""])])
+
     with closing(Fuzzed(tmp_path, 1)) as fuzzed:
         fuzzed._status(0)
-        fuzzed._request(fuzzed.handler.requests.on_dag_call, call)
+        fuzzed._request(fuzzed.handler.requests.on_submit, submit("1"))
         (first,) = fuzzed.owner.table.calls.values()
         fuzzed._status(0, [pb.Report(runs=[first.run], values=[dumps(1)])])
         assert first.header.name == "tree"
         fuzzed.flush_and_check()
         fuzzed.restart()
-        fuzzed._request(fuzzed.handler.requests.on_dag_call, call)
+        fuzzed._request(fuzzed.handler.requests.on_submit, submit("2"))
         assert [id for id, each in fuzzed.owner.table.calls.items() if not each.header.is_step] == [first.id]
         fuzzed.end_all_calls()

@@ -37,9 +37,11 @@ class WorldWithFiles(World):
     def turn(self) -> None:
         self.handler.flush(self.now)
 
-    def request(self, message: cb.FunctionCall | pb.Submit) -> cb.GenericResponse:
+    def request(self, message: cb.FunctionCall | pb.Submit | pb.Cancellation) -> cb.GenericResponse:
         requests = self.handler.requests
-        handle = requests.on_submit if isinstance(message, pb.Submit) else requests.on_call
+        handle = {pb.Submit: requests.on_submit, pb.Cancellation: requests.on_cancellation}.get(
+            type(message), requests.on_call
+        )
         return cb.GenericResponse.FromString(self.ask(handle, message))
 
     def report(self) -> None:

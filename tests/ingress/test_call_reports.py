@@ -55,7 +55,7 @@ def test_a_trace_has_each_attempt_but_not_the_text_of_an_error() -> None:
 def test_a_trace_says_where_an_ended_call_holds_its_large_arguments(key: str, place: str) -> None:
     group = Pipelines()
     given = cb.Arguments(values=[cb.Value(shared="file", blob=cb.BlobRef(key=key))]).SerializeToString()
-    group.finish_large(*group.submit(header(has_files=True, keeps_files=True, retries=1), "1", given=given))
+    group.finish_large(*group.submit(header(has_files=True, retries=1), "1", given=given))
     group.confirm()
     assert trace(group, "1")[-1] == (
         f"call 1 of f is done: its result of {SIZE} bytes is at {ip(0)}; it holds large arguments in "

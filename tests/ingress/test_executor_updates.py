@@ -17,6 +17,7 @@ from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.startup import BEHIND
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
+from ray_sched.wire.versions import PROTOCOL
 from tests.ingress import handlers
 
 CONFIG = Config()
@@ -162,9 +163,9 @@ def test_executors_of_the_original_cloudburst_may_be_silent_for_longer_while_a_f
 
 
 def test_a_late_report_of_a_death_does_not_hit_the_next_process(ingress: StatusReceiver) -> None:
-    ingress.report(session=1, pid=100)
-    ingress.report(session=1, pid=101, process=1, running=False)
-    ingress.report(session=1, pid=101, process=1)
+    ingress.report(session=1, protocol=PROTOCOL, pid=100)
+    ingress.report(session=1, protocol=PROTOCOL, pid=101, process=1, running=False)
+    ingress.report(session=1, protocol=PROTOCOL, pid=101, process=1)
     ingress.executors.died(A, True, 100, 1000.5)
     assert ingress.ended == [A] and ingress.handler.table.executors[A].has_capacity
     ingress.executors.died(A, True, 101, 1010.0)

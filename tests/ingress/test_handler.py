@@ -12,7 +12,6 @@ from ray_sched.core.calls.programs import GONE_S, ID_LENGTH
 from ray_sched.core.calls.sessions import SUCCESSOR_S
 from ray_sched.core.runs.load import LATE_S
 from ray_sched.errors import BadMessageError
-from ray_sched.serialization.values import loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.ports import FIRST_PLACED
@@ -28,24 +27,13 @@ def ingress(tmp_path: Path) -> WorldWithFiles:
     return WorldWithFiles(tmp_path).begin()
 
 
-@pytest.fixture(params=["our client", "a client of 0.2"])
-def loop(request: pytest.FixtureRequest) -> Any:
-    """Returns one request with many calls."""
-
-    def submit(*ids: str, reply_to: str = ADDRESS) -> pb.Submit | cb.FunctionCall:
-        if request.param == "our client":
-            shared = header(caller=reply_to, reply_to=reply_to).raw
-            return pb.Submit(batches=[pb.Batch(header=shared, ids=ids, arguments=[b""] * len(ids))])
-        return cb.FunctionCall(
-            calls=[cb.FunctionCall(name="f", id=id, reply_to=reply_to).SerializeToString() for id in ids]
-        )
-
-    return submit
+def loop(*ids: str, reply_to: str = ADDRESS, **fields: Any) -> pb.Submit:
+    """Return one request with many calls."""
+    shared = header(caller=reply_to, reply_to=reply_to, **fields).raw
+    return pb.Submit(batches=[pb.Batch(header=shared, ids=ids, arguments=[b""] * len(ids))])
 
 
-def test_calls_of_a_loop_fill_their_executor_and_are_counted_one_by_one(
-    ingress: WorldWithFiles, loop: Any
-) -> None:
+def test_calls_of_a_loop_fill_their_executor_and_are_counted_one_by_one(ingress: WorldWithFiles) -> None:
     ingress.request(loop(*IDS))
     assert len(ingress.runs) in (10, 11), "a millisecond of work; the next call may be sent ahead"
     assert ingress.finish_all() == IDS
@@ -53,10 +41,10 @@ def test_calls_of_a_loop_fill_their_executor_and_are_counted_one_by_one(
 
 
 def test_each_call_of_a_loop_can_be_cancelled_and_survives_the_ingress(
-    ingress: WorldWithFiles, loop: Any, tmp_path: Path
+    ingress: WorldWithFiles, tmp_path: Path
 ) -> None:
     ingress.request(loop(*IDS))
-    assert ingress.request(cb.FunctionCall(id="a-33", cancel=cb.WAITING)).success
+    assert ingress.request(pb.Cancellation(ids=["a-33"])).success
     following = WorldWithFiles(tmp_path, ingress.node).begin().finish_all()
     assert following == [id for id in IDS[len(ingress.runs) :] if id != "a-33"]
 
@@ -79,7 +67,7 @@ def test_a_restored_call_waits_for_its_executor_as_long_as_that_may_come_back(
     settings = {"host": "10.0.0.1", "ray_address": ray_address, "executor.count": 2}
     earlier = WorldWithFiles(tmp_path, **settings)
     earlier.node = earlier.nodes[number] = Node(("10.0.0.1", number))
-    earlier.begin().request(cb.FunctionCall(name="f", id="a-1", reply_to=ADDRESS))
+    earlier.begin().request(loop("a-1"))
     following = WorldWithFiles(tmp_path, Node(("10.0.0.2", 0)), **settings)
     following.handler.executors.is_group_start = is_group_start
     began = following.begin().now
@@ -128,13 +116,7 @@ def test_a_report_during_a_slow_exit_does_not_undo_the_goodbye(
     assert not handler.programs.is_running(program)
 
 
-def test_a_client_of_0_2_is_told_to_send_the_items_of_a_map_one_by_one(ingress: WorldWithFiles) -> None:
-    assert ingress.request(cb.FunctionCall(name="f~several", id="a-1", reply_to=ADDRESS)).success
-    [(id, answer)] = ingress.pushed
-    assert (id, loads(answer), ingress.runs) == (b"a-1", ([], {}, None), [])
-
-
-def test_a_loop_takes_turns_with_other_programs(ingress: WorldWithFiles, loop: Any) -> None:
+def test_a_loop_takes_turns_with_other_programs(ingress: WorldWithFiles) -> None:
     ingress.request(loop(*IDS))
     ingress.request(loop("b-1", "b-2", reply_to="tcp://10.0.0.9:2"))
     sent = ingress.finish_all()
@@ -142,9 +124,7 @@ def test_a_loop_takes_turns_with_other_programs(ingress: WorldWithFiles, loop: A
     assert sorted(sent) == sorted([*IDS, "b-1", "b-2"])
 
 
-def test_a_call_that_comes_back_from_behind_a_slow_one_keeps_its_turn(
-    ingress: WorldWithFiles, loop: Any
-) -> None:
+def test_a_call_that_comes_back_from_behind_a_slow_one_keeps_its_turn(ingress: WorldWithFiles) -> None:
     ingress.request(loop(*IDS[:2]))
     ingress.request(loop("b-1", reply_to="tcp://10.0.0.9:2"))
     ingress.request(loop(*IDS[2:]))
@@ -157,17 +137,13 @@ def test_a_call_that_comes_back_from_behind_a_slow_one_keeps_its_turn(
     assert ingress.finish_all()[before:] == ["b-1", *IDS[1:]]
 
 
-def test_only_the_calls_of_a_loop_are_refused_that_find_no_capacity_in_the_queue(
-    tmp_path: Path, loop: Any
-) -> None:
+def test_only_the_calls_of_a_loop_are_refused_that_find_no_capacity_in_the_queue(tmp_path: Path) -> None:
     ingress = WorldWithFiles(tmp_path, **{"scheduler.max_waiting_calls": 20}).begin()
     refused = [each.response_id for each in ingress.request(loop(*IDS)).refused]
     assert refused and ingress.finish_all() + refused == IDS
 
 
-def test_a_run_is_in_the_journal_before_it_is_sent(
-    ingress: WorldWithFiles, loop: Any, tmp_path: Path
-) -> None:
+def test_a_run_is_in_the_journal_before_it_is_sent(ingress: WorldWithFiles, tmp_path: Path) -> None:
     def die(*_: object) -> None:
         raise SystemExit
 
@@ -183,19 +159,24 @@ def test_a_run_is_in_the_journal_before_it_is_sent(
 def test_the_caller_of_many_cancelled_calls_gets_all_errors(ingress: WorldWithFiles) -> None:
     ids = [f"{'a' * 16}-{number}" for number in range(600)]
     for id in ids:
-        ingress.request(cb.FunctionCall(name="new", id=id, reply_to=ADDRESS))
-    assert ingress.request(cb.FunctionCall(id="a" * 16, cancel=cb.WAITING)).success
-    assert [id.decode() for id, _ in reversed(ingress.pushed)] == ids[1:]
+        ingress.request(loop(id, name="new"))
+    assert ingress.request(pb.Cancellation(ids=["a" * 16])).success
+    answered = [id for _, body in ingress.pushed for id in pb.Answers.FromString(body).ids]
+    assert sorted(answered) == sorted(ids[1:])
 
 
 def test_after_ctrl_c_the_same_calls_can_be_made_again(ingress: WorldWithFiles) -> None:
-    def call(id: str, **fields: Any) -> int:
-        ingress.request(cb.FunctionCall(name="new", id=id, reply_to=ADDRESS, **fields))
+    def call(id: str, key: str) -> int:
+        ingress.request(loop(id, name="new", key=key))
         return ingress.handler.waiting_calls
 
-    assert [call(f"a-{number}", once=f"key {number}") for number in range(4)] == [0, 1, 2, 3]
-    assert [call(f"a-{number}", cancel=cb.WAITING) for number in range(1, 4)] == [2, 1, 0]
-    again = [call(f"b-{number}", once=f"key {number}") for number in range(4)]
+    def cancel(id: str) -> int:
+        ingress.request(pb.Cancellation(ids=[id]))
+        return ingress.handler.waiting_calls
+
+    assert [call(f"a-{number}", f"key {number}") for number in range(4)] == [0, 1, 2, 3]
+    assert [cancel(f"a-{number}") for number in range(1, 4)] == [2, 1, 0]
+    again = [call(f"b-{number}", f"key {number}") for number in range(4)]
     assert again == [0, 1, 2, 3], "the first one is not made again, because it runs"
 
 
@@ -205,9 +186,7 @@ def test_an_executor_that_has_not_reported_leaves_only_after_the_time_out(ingres
     assert ingress.handler.executors.retire(("10.0.0.9", 0), due_at)
 
 
-def test_an_executor_leaves_only_without_work_and_gets_none_from_then_on(
-    ingress: WorldWithFiles, loop: Any
-) -> None:
+def test_an_executor_leaves_only_without_work_and_gets_none_from_then_on(ingress: WorldWithFiles) -> None:
     address = ingress.node.status.address
     ingress.request(loop("first"))
     assert not ingress.handler.executors.retire(address, 0.0)

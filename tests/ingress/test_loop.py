@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import zmq
 
+import ray_sched
 from ray_sched.actors.scheduler import SchedulerActor
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient
@@ -25,10 +26,11 @@ from ray_sched.core.slices import finish
 from ray_sched.ingress import executor_sender
 from ray_sched.ingress.executor_updates import DEPART_FLUSH_MS
 from ray_sched.ingress.result_writer import ResultWriter
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import internal_pb2, ports, shared_pb2
+from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.codec import WANTS_REASON, WORKING, Reply
-from ray_sched.wire.message_types import APPS, CATCH_UP, LOOKUP
+from ray_sched.wire.message_types import APPS, CATCH_UP, LOOKUP, SUBMIT
 from ray_sched.wire.sockets import HIGH_WATER_MARK
 from tests.addresses import new_address
 from tests.ingress.running_loop import CONFIG, HOST, WAIT_MS, Setting, running
@@ -78,16 +80,6 @@ def test_each_request_for_the_scheduler_reaches_its_method_unparsed(
     for (port, body, message_type), method in methods.items():
         assert ingress.request(port, body, message_type) == [method.encode() + body, b""]
     assert {*methods.values()} == {name for name in vars(SchedulerActor) if name.startswith("on_")}
-
-
-def test_a_client_of_0_2_finds_its_pending_calls_with_a_list_request(ingress: Setting) -> None:
-    ingress.begin()
-    call = cb.FunctionCall(name="f", id="pending", reply_to=ports.tcp(HOST, 6999))
-    assert ingress.reply(ports.FUNCTION_CALL, call.SerializeToString()).success
-    call.id = "waiting"  # behind the first call
-    assert ingress.reply(ports.FUNCTION_CALL, call.SerializeToString()).success
-    [reply] = ingress.request(ports.LIST, b"ray_sched/results/waiting\0unknown")
-    assert shared_pb2.StringSet.FromString(reply).keys == ["waiting"]
 
 
 def test_invalid_requests_are_refused(ingress: Setting) -> None:
@@ -219,11 +211,42 @@ def test_calls_that_wait_end_with_an_error_when_the_group_stops() -> None:
         reply_to = f"tcp://{HOST}:{caller.bind_to_random_port(f'tcp://{HOST}')}"
         with running() as ingress:
             ingress.begin()
-            for id in ("sent", "waits"):
-                call = cb.FunctionCall(name="f", id=id, reply_to=reply_to)
-                assert ingress.reply(ports.FUNCTION_CALL, call.SerializeToString()).success
-        received = dict(caller.recv_multipart() for _ in range(2))
-        assert b"the group was stopped" in received[b"waits"]
+            header = pb.CallHeader(name="f", caller="client", reply_to=reply_to).SerializeToString()
+            submit = pb.Submit(batches=[pb.Batch(header=header, ids=["sent", "waits"], arguments=[b"", b""])])
+            assert ingress.reply(ports.FUNCTION_CALL, submit.SerializeToString(), SUBMIT).success
+        received: dict[str, bytes] = {}
+        while len(received) < 2:
+            answers = pb.Answers.FromString(caller.recv_multipart()[1])
+            received.update(zip(answers.ids, answers.values, strict=True))
+        assert b"the group was stopped" in received["waits"]
+
+
+@pytest.mark.parametrize(
+    ("message_type", "error"),
+    [
+        (b"ray_sched:submit", "the client runs ray_sched 0.7.0 or earlier (protocol 1); upgrade the client"),
+        (b"ray_sched/99:submit", "(protocol 99); upgrade the group"),
+    ],
+)
+def test_a_request_of_another_protocol_is_refused(ingress: Setting, message_type: bytes, error: str) -> None:
+    reply, reason = ingress.request(ports.FUNCTION_CALL, b"", message_type)
+    assert not cb.GenericResponse.FromString(reply).success and error in reason.decode()
+    assert f"the group runs ray_sched {ray_sched.__version__}" in reason.decode()
+
+
+@pytest.mark.parametrize("fields", [{"unnumbered_session": 1}, {"session": 1, "protocol": 99}])
+def test_an_executor_of_another_protocol_is_not_used(
+    ingress: Setting, fields: dict[str, int], caplog: pytest.LogCaptureFixture
+) -> None:
+    ingress.begin()
+    layout = ingress.loop._config.ports
+    with zmq.Context() as context, context.socket(zmq.PULL) as executor:
+        executor.linger, executor.rcvtimeo = 0, WAIT_MS
+        executor.bind(ports.tcp(HOST, layout.port(layout.call, 7)))
+        ingress.report(tid=7, **fields)
+        assert b"upgrade the older one" in executor.recv_multipart()[1][:100]
+    assert (HOST, 7) not in ingress.loop.calls.table.executors
+    assert f"the executor {HOST}:7 runs ray_sched" in str([*map(vars, caplog.records)])
 
 
 def test_a_snapshot_replaces_all_dags(ingress: Setting) -> None:

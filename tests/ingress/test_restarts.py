@@ -11,6 +11,7 @@ from ray_sched.core.executors.executor import Address
 from ray_sched.core.slices import finish
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import internal_pb2
+from ray_sched.wire.versions import PROTOCOL
 from tests.dags import dag
 from tests.world.group import Group
 
@@ -30,7 +31,9 @@ class RestartedGroup(Group):
         return call
 
     def on_status(self, address: Address) -> None:
-        status = internal_pb2.ThreadStatus(ip=address[0], tid=address[1], running=True, session=1, pid=PID)
+        status = internal_pb2.ThreadStatus(
+            ip=address[0], tid=address[1], running=True, session=1, pid=PID, protocol=PROTOCOL
+        )
         self.executors.on_status(status.SerializeToString(), 0.0)
         self.owner.send_waiting(0.0)
 

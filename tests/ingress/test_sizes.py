@@ -9,7 +9,6 @@ import pytest
 
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
 from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES, MAX_NAME_BYTES
 from tests.ingress.handlers import WorldWithFiles
@@ -55,11 +54,6 @@ def test_a_call_with_a_long_text_is_refused(ingress: WorldWithFiles, fields: dic
 def test_the_longest_key_is_accepted(ingress: WorldWithFiles) -> None:
     assert not ingress.request(submit(options={"key": "k" * MAX_CALL_KEY_BYTES})).refused
     assert ingress.finish_all() == ["a-1"]
-
-
-def test_a_long_key_of_an_earlier_client_is_refused(ingress: WorldWithFiles) -> None:
-    with pytest.raises(BadMessageError, match="5000000 bytes"):
-        ingress.request(cb.FunctionCall(name="f", id="a-1", reply_to=ADDRESS, once="k" * 5_000_000))
 
 
 def test_a_call_that_an_earlier_version_has_accepted_runs(

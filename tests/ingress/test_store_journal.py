@@ -128,7 +128,7 @@ def test_a_removed_journal_is_written_again(tmp_path: Path) -> None:
     assert kill(start(folder, "../store.db")) == {"plain"}
 
 
-def test_the_files_of_a_killed_group_with_format_3_open_whole(
+def test_a_journal_of_another_protocol_is_lost_and_its_jobs_are_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with tarfile.open(Path(__file__).with_name("killed_with_format_3.tar.gz")) as files:
@@ -136,5 +136,5 @@ def test_the_files_of_a_killed_group_with_format_3_open_whole(
     monkeypatch.setattr(journal_file, "BOOT_ID", tmp_path / "boot")
     ingress = start(tmp_path)
     assert [row.id for row in ingress.files.jobs.unshelved()] == ["job"]
-    assert kill(ingress) == {"plain", "job"}
+    assert kill(ingress) == {"job"}
     assert keys(tmp_path / "store.db") == {"key"}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shutil
 import stat
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -88,36 +87,13 @@ def test_an_incomplete_record_affects_no_other(path: Path) -> None:
     assert PendingRecords(path, Destination).all() == {1: to("a")}
 
 
-class Older(NamedTuple):
-    call_id: str
-
-
-class Newer(NamedTuple):
-    call_id: str
-    added: int = 7
-
-
-def test_records_of_versions_with_fewer_or_more_fields_are_read(path: Path) -> None:
-    PendingRecords(path, Older).add(1, Older("a"))
-    newer = PendingRecords(path, Newer)
-    assert newer.all() == {1: Newer("a")}
-    newer.add(2, Newer("b", 8))
-    assert PendingRecords(path, Older).all() == {1: Older("a"), 2: Older("b")}
-    assert PendingRecords(path, Destination).all() == {}
-
-
-@pytest.mark.parametrize(
-    ("kind", "fields"),
-    [
-        (Destination, "call_id address key causal writer speculative reply_to"),
-        (Program, "id address closed_at"),
-    ],
-)
-def test_what_is_stored_keeps_its_first_fields(kind: Any, fields: str) -> None:
-    """A group that was killed and upgraded reads them. Fields may be added at the end, with defaults."""
-    stored = fields.split()
-    assert [*kind._fields[: len(stored)]] == stored
-    assert {*kind._fields[len(stored) :]} <= {*kind._field_defaults}
+def test_records_of_another_protocol_count_as_lost(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = Program("id", "address", 0.0)
+    with monkeypatch.context() as patch:
+        patch.setattr("ray_sched.journal.record_file.OWN_PROTOCOL", "protocol 0")
+        PendingRecords(path, Program).add(1, program)
+        assert PendingRecords(path, Program).all() == {1: program}
+    assert PendingRecords(path, Program).all() == {}
 
 
 def test_closing_deletes_a_file_without_open_calls(path: Path) -> None:

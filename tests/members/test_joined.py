@@ -22,6 +22,7 @@ from ray_sched.observe import timeline
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON
+from ray_sched.wire.message_types import LIST_JOBS
 from tests.addresses import module_addresses
 from tests.commands import run
 from tests.members.traffic import WITHOUT_STORE, Members, Traffic
@@ -239,9 +240,9 @@ def test_http_at_the_member_has_the_primary_s_jobs(
     assert http.delete(f"/calls/{id}").json()["state"] == "cancelled"
 
 
-def test_a_member_names_the_primary_to_an_older_client(member: Client) -> None:
+def test_a_member_names_the_primary_in_its_refusal(member: Client) -> None:
     call = cb.FunctionCall(name="shop_price").SerializeToString()
-    reply = member._connection.request(ports.FUNCTION_CALL, [b"", b"ray_sched:list-jobs"], "list", WAIT_S)
+    reply = member._connection.request(ports.FUNCTION_CALL, [b"", LIST_JOBS], "list", WAIT_S)
     with pytest.raises(NotPrimaryError, match=PRIMARY):
         response_in(reply, "list")
     reply = member._connection.request(ports.FUNCTION_CALL, [call, WANTS_REASON], "call", WAIT_S)

@@ -37,7 +37,7 @@ def test_any_member_names_the_primary_and_an_anna() -> None:
 @pytest.mark.parametrize(
     ("changes", "sent", "reason"),
     [
-        ({}, greeting(Membership()), "version 0.4 or earlier"),
+        ({}, greeting(Membership()), "is a Cloudburst scheduler"),
         ({}, Greeting("127.0.0.1", f"2.7 0.5.0 {PRIMARY}"), "Python 2.7"),
         ({}, greeting(PRIMARY._replace(address="192.0.2.1")), "cannot reach each other"),
         ({"security.private": False}, greeting(words=f"{USERS}0"), "add --private"),

@@ -9,7 +9,6 @@ import copyreg
 import dataclasses
 import json
 import os
-import pickle
 import subprocess
 import sys
 import threading
@@ -203,12 +202,6 @@ def test_the_traceback_has_the_frames_and_the_causes_whatever_the_text() -> None
 def test_an_error_that_raises_when_it_is_read_is_sent() -> None:
     assert "BrokenError" in str(received(BrokenError()))
     assert kind_of(BrokenError()) == "BrokenError"
-
-
-@pytest.mark.parametrize("error", [KeyError("tea"), validation_error(), ValueError(KeyError("tea"))])
-def test_clients_of_version_0_2_find_the_class_the_arguments_and_the_attributes(error: Exception) -> None:
-    kind, args, state = pickle.loads(parts_of(error)[1])
-    assert (kind, repr(args), state) == (type(error), repr(error.args), {})
 
 
 @pytest.mark.parametrize("error", [SystemExit(1), KeyboardInterrupt(), StopIteration(1)])

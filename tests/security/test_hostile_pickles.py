@@ -24,6 +24,7 @@ from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import message_types, ports, shared_pb2
 from ray_sched.wire.relay_protocol import HELLO, WELCOME, RelaySession
 from ray_sched.wire.relay_protocol import Message as Relayed
+from ray_sched.wire.versions import PROTOCOL
 from tests.actors.in_process import group
 from tests.addresses import module_addresses
 from tests.security.bait import Bait, lattices, payloads, with_bait
@@ -68,7 +69,9 @@ def send_typed(bait: Bait, pusher: Pusher) -> None:
         message_types.CONFIRMATION: with_bait(pb.Confirmation(**caller), bait),
         message_types.LOOKUP: with_bait(pb.Lookup(**caller), bait),
     }
-    status = internal.ThreadStatus(ip=NOWHERE, tid=2, running=True, session=7, wants_receipt=True)
+    status = internal.ThreadStatus(
+        ip=NOWHERE, tid=2, running=True, session=7, protocol=PROTOCOL, wants_receipt=True
+    )
     with (
         zmq.Context() as context,
         context.socket(zmq.REQ) as client,

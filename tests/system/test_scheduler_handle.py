@@ -411,7 +411,7 @@ def test_rays_own_handle_makes_finds_and_cancels_jobs(own: Any, scheduler: Any) 
     assert later in [job.id for job in get(own.jobs.remote(function="own_job"))]
 
 
-def test_rays_own_handle_has_the_methods_of_version_0_2(own: Any) -> None:
+def test_rays_own_handle_has_the_documented_methods(own: Any) -> None:
     get([own.put.remote("own_key", 1), own.register.remote(lambda library: library.get("own_key"), "own")])
     get(own.register_dag.remote("own_dag", ["own"]))
     assert get([own.call_dag.remote("own_dag"), own.get.remote("own_key")]) == [1, 1]

@@ -41,14 +41,21 @@ class Calls:
         return {}
 
     async def respond(
-        self, call: Any, bodies: Any, timeout_s: float | None, accept: str, options: Options, receive: Any
+        self,
+        call: Any,
+        bodies: Any,
+        timeout_s: float | None,
+        accept: str,
+        options: Options,
+        receive: Any,
+        traceparent: str,
     ) -> Any:
         if call.name == "refused":
             raise problem_of(QueueFullError("the queue is full"))
-        headers = {"traceparent": call.traceparent, "options": repr(options)}
+        headers = {"traceparent": traceparent, "options": repr(options)}
         return JSONResponse({"name": call.name, "timeout_s": timeout_s}, headers=headers)
 
-    async def start(self, call: Any, bodies: Any, options: Options) -> str:
+    async def start(self, call: Any, bodies: Any, options: Options, traceparent: str) -> str:
         return "id"
 
     async def result(self, name: str) -> cb.Value | None:

@@ -45,7 +45,7 @@ class Calls:
         return {}
 
     async def respond(
-        self, call: Any, bodies: Any, timeout_s: float | None, accept: str, options: Any, receive: Any
+        self, call: Any, bodies: Any, timeout_s: float | None, accept: str, options: Any, *rest: Any
     ) -> Response:
         self.made.append(b",".join(value.body for value in call.arguments.values))
         return Response(self.made[-1])

@@ -10,17 +10,15 @@ from typing import Any, ClassVar
 
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.jobs.rows import Commit, Row
-from ray_sched.ingress import earlier_files
 from ray_sched.ingress.handler import Files
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.kvs.history_table import CREATE_HISTORY
 
 _NO_FOLDER = Path(__file__).with_name("no such folder")
-_NO_EARLIER_FILES = {name: _NO_FOLDER / name for name in earlier_files.NAMES}
 
 
 def in_memory(journal: JournalInMemory | None = None, jobs: JobsInMemory | None = None) -> Files:
-    files: Any = journal or JournalInMemory(), ProgramsInMemory(), _NO_EARLIER_FILES, jobs or JobsInMemory()
+    files: Any = journal or JournalInMemory(), ProgramsInMemory(), jobs or JobsInMemory()
     return Files._make([*files, _NO_FOLDER / "start-paused"])
 
 

@@ -14,6 +14,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds
 from ray_sched.wire.internal_pb2 import CPU, GPU, ThreadStatus
 from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RECALL, RUN
+from ray_sched.wire.versions import PROTOCOL
 from tests.world.messages import arguments, value
 
 MEMORY_BYTES = 16 * 10**9
@@ -54,6 +55,7 @@ class Node:
         ip, tid = self.status.address
         for _, of_session in self.outcomes.take(now):
             status = ThreadStatus(
+                protocol=PROTOCOL,
                 ip=ip,
                 tid=tid,
                 running=True,

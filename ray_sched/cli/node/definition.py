@@ -92,7 +92,7 @@ def node_file(name: str) -> Path:
     """Return the path of one of this machine's files in the state folder."""
     folder = state_folder() / "node"
     folder.mkdir(mode=0o700, exist_ok=True)
-    # Machines may share a home folder. The first one owns `node`, where version 0.5 has its files, too.
+    # Machines may share a home folder. The first one owns `node`.
     owner = folder / "owner"
     with contextlib.suppress(OSError):  # it exists, or the disk is full
         owner.symlink_to(machine_id())

@@ -1,6 +1,6 @@
 """Stops a leftover Ray node: one that holds ray_sched's ports without a `ray-sched node run` process.
 
-That happens if the process has crashed, or if version 0.4 started the node.
+That happens if the process has crashed.
 
 `ray stop` would end every Ray process of the machine, also those of other clusters.
 """

@@ -169,7 +169,7 @@ class CallMaker:
         if continuation is not None:
             following = cb.DagCall(
                 output_key=output_key, client_id=client_id, consistency=check_consistency(consistency),
-                depth=nesting.depth_of_calls(), reply_to=self._submitter.channel.reply_to,
+                depth=nesting.depth_of_calls(),
             )  # fmt: skip
         shares = continuation is None and self._files.may_use_files(options, bool(future.key))
         given = build_dag_call(name, args, call.dependencies, continuation, following, shares)
@@ -180,8 +180,9 @@ class CallMaker:
     def send(
         self, message: cb.FunctionCall | cb.DagCall, timeout_s: float, *, options: Options = DEFAULTS,
         items: Items | None = None, wants_result: bool = True, owner: str = "", bodies: Bodies = (),
+        traceparent: str = "",
     ) -> Future[Any]:  # fmt: skip
-        """Make a call from a prepared message. The result is JSON if the message asks for that.
+        """Make the call of an HTTP request. Its result is JSON.
 
         The call fails with QueueFullError if the queue is full. For `wants_result` see `Mode`. An `owner`
         becomes a part of the call's id. With `bodies`, this may wait for the store. Raises NotRunningError.
@@ -193,9 +194,9 @@ class CallMaker:
         call = PendingCall(future, header, b"", timeout_s, None)
         # The result is always read. So a file is worth its cost only from `FAR_STAY_BYTES` on.
         call.change_header(
-            as_json=message.as_json,
-            is_awaited_over_http=message.as_json and wants_result,
-            traceparent=message.traceparent,
+            as_json=True,
+            is_awaited_over_http=wants_result,
+            traceparent=traceparent,
             stay_bytes=FAR_STAY_BYTES,
         )
         call.mode = Mode(wants_result=wants_result, retries_if_full=False)
@@ -203,7 +204,7 @@ class CallMaker:
         if bodies:
             call.dependencies.add_bodies(bodies, for_store=self._files.needs_store(call_type(options)))
         given = message if isinstance(message, cb.DagCall) else message.arguments
-        return self._submitter.submit(call, given, options, items, has_span=bool(message.traceparent))
+        return self._submitter.submit(call, given, options, items, has_span=bool(traceparent))
 
     def _prefix(self, options: Options) -> str:
         """Return the start of a call's id."""

@@ -1,6 +1,6 @@
 """A client's messages about calls, to a native scheduler and back.
 
-`peers/older.py` has the Cloudburst ones.
+`peers/cloudburst.py` has the Cloudburst ones.
 """
 
 from __future__ import annotations

@@ -45,7 +45,6 @@ from ray_sched.client.values.arguments import (
 from ray_sched.code.hashes import NO_HASH
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.cloudburst import cloudburst_messages
 from ray_sched.core.values import idempotency_keys
 from ray_sched.errors import BadMessageError, KvsError, RefusedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
@@ -130,7 +129,7 @@ class KeyedCalls:
         hashes = {function: hash_arguments(arguments) for function, arguments in by_function.items()}
         named = {_lasting_name(call, name): arguments for name, arguments in by_function.items()}
         call.change_header(
-            arguments_hash=cloudburst_messages.hash_of(named, has_fingerprint=False),
+            arguments_hash=_hash_of_all(named),
             plain_hashes=_messages(call, by_function, hashes),
         )
         call.comparison = KeyComparison(ArgumentDependencies(), {})
@@ -298,3 +297,12 @@ def _error_in(result: Outcome) -> cb.RemoteError | None:
     except BadMessageError:  # the future reports it
         return None
     return None if error_in(value) is None else value.error
+
+
+def _hash_of_all(given: Mapping[str, cb.Arguments]) -> bytes:
+    """Return `CallHeader.arguments_hash` for the arguments of each function."""
+    hashes = sorted(
+        (name, each.hash or hashlib.sha256(each.SerializeToString(deterministic=True)).digest())
+        for name, each in given.items()
+    )
+    return hashlib.sha256(repr(hashes).encode()).digest()

@@ -129,8 +129,6 @@ class Calls:
             caller=self.channel.caller,
             caller_reports=contact.is_program,
             stay_bytes=LARGE_BYTES if is_near else peer.far_stay_bytes,
-            takes_kept_blobs=True,
-            keeps_files=True,
             may_move=self._may_move,
         )
         headers = Headers(contact, files, in_each_header, client.shows_prints)

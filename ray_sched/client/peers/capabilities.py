@@ -1,18 +1,17 @@
-"""What a client can do with a group of this version. `older.py` overrides what others do differently."""
+"""What a client can do with a native group. `cloudburst.py` overrides what others do differently."""
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import ClassVar, Final
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
-from ray_sched.client.options import NAMES, Options
+from ray_sched.client.options import Options
 from ray_sched.client.values.arguments import Given
 from ray_sched.errors import BadMessageError, RaySchedError
-from ray_sched.runtime.remote_errors import title
 from ray_sched.wire.codec import WANTS_REASON
 from ray_sched.wire.sizes import MAX_MESSAGE_BYTES
 
@@ -36,12 +35,7 @@ class Feature(enum.Enum):
 
 
 class Peer:
-    """A scheduler, as it was when the client connected.
-
-    Args:
-        options: The names of the options that it knows.
-        is_durable: It keeps jobs on disk.
-    """
+    """A scheduler, as it was when the client connected. If it `is_durable`, it keeps jobs on disk."""
 
     channel_type: ClassVar[type[Channel]] = Channel
     splits_code = True
@@ -52,14 +46,8 @@ class Peer:
     """Whether they do so for jobs, even if not for other calls. Cloudburst executors get no jobs."""
     takes_blocks = True
     """Whether the scheduler takes the items of a map in blocks."""
-    takes_parts = False
+    takes_parts = True
     """Whether the executors read arguments that name the files of other calls."""
-    has_pauses = False
-    """Whether the scheduler knows `Client.pause`."""
-    runs_now = False
-    """Whether the scheduler knows `Client.run_now`."""
-    links_files = False
-    """Whether the scheduler keeps the files of a call with an idempotency key, if they are on its machine."""
     takes_body_from_store = True
     """Whether the message that registers a function may name a store key in place of the body."""
     tracks_programs = True
@@ -75,16 +63,16 @@ class Peer:
     max_message_bytes = MAX_MESSAGE_BYTES
     """The size above which the scheduler refuses a call."""
 
-    def __init__(self, options: Collection[str] = NAMES, *, is_durable: bool = False) -> None:
+    def __init__(self, *, is_durable: bool = False) -> None:
         self.is_durable = is_durable
-        self._options = options
 
-    def update(self, other: Peer) -> None:
-        """Copy the capabilities of `other`, which comes from a newer connect reply of the scheduler."""
-        self.is_durable = other.is_durable
-        self._options = other._options
-        self.has_pauses = other.has_pauses
-        self.runs_now = other.runs_now
+    @property
+    def links_files(self) -> bool:
+        """Whether the scheduler keeps the files of a call with an idempotency key that are on its machine.
+
+        In a durable group, such a call survives a failure of that machine, and a link does not.
+        """
+        return self.takes_stored_arguments and not self.is_durable
 
     # --- refusing what it lacks ---
 
@@ -100,17 +88,8 @@ class Peer:
         if reason := self.why_not(feature):
             raise error(f"{what}: {reason}" if what else reason)
 
-    def require_run_now(self) -> None:
-        if not self.runs_now:
-            raise BadMessageError("this group runs version 0.5 or earlier, which lacks run_now: upgrade it")
-
     def check_options(self, name: str, options: Options) -> None:
         """Raise BadMessageError if the scheduler would ignore an option of a call."""
-        if unknown := [each for each in options.chosen() if each not in self._options]:
-            raise BadMessageError(f"{title(name)!r}: {self._why_not_options(' or '.join(unknown))}")
-
-    def _why_not_options(self, names: str) -> str:
-        return f"this group runs an earlier version of ray_sched, without the option {names}: upgrade it"
 
     # --- requests ---
 

@@ -24,8 +24,8 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from ray_sched.client.peers.capabilities import Peer
+from ray_sched.client.peers.cloudburst import peer_of
 from ray_sched.client.peers.greeting import Greeting, catch_up, greet
-from ray_sched.client.peers.older import peer_of
 from ray_sched.client.transport.addresses import GroupAddress, hosts_in, resolve
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.port_probe import Liveness, greeting_address, liveness_of
@@ -132,6 +132,8 @@ class Follower:
         self._adopt(greeting)
 
     def _is_own(self, greeting: Greeting) -> bool:
+        if greeting.protocol != self.greeting.protocol:  # the group was upgraded, or rolled back
+            return False
         return self._on_change is None or greeting.member_address == self.greeting.member_address
 
     def _lose(self, *, is_astray: bool = False) -> None:
@@ -194,7 +196,7 @@ class Follower:
         if not self._is_own(greeting):
             self._lose(is_astray=True)
             return
-        self._peer.update(peer_of(greeting.about))
+        self._peer.is_durable = peer_of(greeting.about).is_durable
         self.greeting = greeting
         if self._kvs is not None:
             relay = self._connection if self._connection.group_address.relay_port else None

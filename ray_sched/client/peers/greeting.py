@@ -9,11 +9,13 @@ from typing import NamedTuple
 from ray_sched.client.transport import refusals
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.replies import body_in
+from ray_sched.errors import ConfigError
 from ray_sched.wire import ports
 from ray_sched.wire.authentication import ALL_USERS, Users
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.membership import Membership
 from ray_sched.wire.message_types import CATCH_UP, STOPPING, USERS
+from ray_sched.wire.versions import PROTOCOL, UNNUMBERED_GREETING, Versions, mismatch
 
 
 class Greeting(NamedTuple):
@@ -26,6 +28,12 @@ class Greeting(NamedTuple):
         """Parse the reply to a connect request. Raises BadMessageError."""
         address = parse_text("address of the key-value store", reply[0])
         return cls(address, parse_text("description of the group", b"".join(reply[1:])))
+
+    @property
+    def protocol(self) -> int | None:
+        """The group's protocol number; None for a Cloudburst scheduler."""
+        versions = Versions.parse(self.about)
+        return None if versions is None else versions.protocol
 
     @property
     def membership(self) -> Membership:
@@ -59,7 +67,8 @@ def catch_up(connection: Connection, timeout_s: float) -> None:
 def greet(connection: Connection, timeout_s: float) -> Greeting:
     """Send a connect request, and return the scheduler's reply.
 
-    Raises AccessDeniedError, TimedOutError, NotRunningError, BadMessageError.
+    Raises AccessDeniedError, TimedOutError, NotRunningError, BadMessageError, and ConfigError if the group
+    has another protocol.
     """
     # A Cloudburst scheduler accepts any string here, and replies with one part. Ours adds a second part to
     # the reply to this string. Only then may later requests ask for reasons: they would crash a Cloudburst
@@ -67,4 +76,12 @@ def greet(connection: Connection, timeout_s: float) -> Greeting:
     what = f"connect to {connection.host}"
     with refusals.watching(connection):
         reply = connection.request(ports.CONNECT, [WANTS_REASON], what, timeout_s, attempts=READ_ATTEMPTS)
-    return Greeting.parse(reply)
+        if len(reply) == 1:  # a group without a protocol number answers that request as Cloudburst does
+            reply = connection.request(
+                ports.CONNECT, [UNNUMBERED_GREETING], what, timeout_s, attempts=READ_ATTEMPTS
+            )
+    greeting = Greeting.parse(reply)
+    if (versions := Versions.parse(greeting.about)) is not None and versions.protocol != PROTOCOL:
+        group = f"the group on {connection.host}"
+        raise ConfigError(mismatch("this process", group, versions.protocol, versions.ray_sched))
+    return greeting

@@ -42,7 +42,7 @@ _CLOSED: Final = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
 class RequestDeniedError(AccessDeniedError, TimedOutError):
     """The group denies access to a client that was already connected.
 
-    This is also a TimedOutError, which programs written for version 0.4 expect in that case.
+    This is also a TimedOutError, because the request gets no reply.
     """
 
 

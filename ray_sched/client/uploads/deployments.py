@@ -22,7 +22,6 @@ from ray_sched.config.sizes import bytes_in, size_text
 from ray_sched.core.catalog import releases
 from ray_sched.errors import (
     AccessDeniedError,
-    BadMessageError,
     DeployError,
     InvalidArgumentError,
     NoResourcesError,
@@ -225,8 +224,6 @@ class Deployments(Jobs):
         from ray_sched.client.uploads.release_upload import ReleaseUpload
 
         self.peer.require(Feature.APPS)
-        if settings.requirements and not self._reply_patiently(AppRequest(name=app)).installs_requirements:
-            raise BadMessageError("this group runs version 0.5 or earlier, without requirements: upgrade it")
         project.check_size()
         log.info("The release has %s.", project.summary())
         if project.left_out:

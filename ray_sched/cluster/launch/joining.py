@@ -34,10 +34,7 @@ def with_greeting(config: Config, greeting: Greeting) -> Config:
     """Return the settings for the system of the member that has sent a greeting. Raises ConfigError."""
     member, versions = greeting.membership, Versions.parse(greeting.about)
     if not member.group or versions is None:
-        _refuse(
-            config,
-            "it runs version 0.4 or earlier, or is a Cloudburst scheduler; upgrade it, or use gossip.peers",
-        )
+        _refuse(config, "it is a Cloudburst scheduler; use gossip.peers")
     if versions.python != PYTHON:
         _refuse(config, f"it runs Python {versions.python}, and this group runs {PYTHON}")
     if member.address.startswith("127.") != config.host.startswith("127."):

@@ -43,9 +43,9 @@ class RunningGroup:
     machine: str = ""
     """Where the supervisor runs, as `processes.machine` returns it; empty: here."""
     drain_s: float = 0.0
-    """Time that running calls have to finish at a stop; 0 for a group of `start()`, or of version 0.2."""
+    """Time that running calls have to finish at a stop; 0 for a group of `start()`."""
     machine_id: str = field(default_factory=processes.machine_id)
-    """The machine that has started the group. Files of version 0.5 lack it, and count as this machine's."""
+    """The machine that has started the group."""
     needs_token: bool = False
     """Whether its Ray cluster is known to require Ray's token."""
 
@@ -195,9 +195,8 @@ def find(host: str) -> RunningGroup | None:
     """Return the group that runs or starts on a host. Cleans up after a dead supervisor, whose group keeps
     running if it is in an existing Ray cluster.
     """
-    for file in (_file(host), *(folder / f"{host}.json" for folder in _older_folders())):
-        if (entry := _read(file)) is not None:
-            break
+    file = _file(host)
+    entry = _read(file)
     if entry is None or entry.is_elsewhere:  # another machine may have claimed the file just now
         return None
     if entry.alive:
@@ -208,7 +207,7 @@ def find(host: str) -> RunningGroup | None:
 
 
 def find_all() -> list[RunningGroup]:
-    files = [file for folder in (state_folder(), *_older_folders()) for file in folder.glob("*.json")]
+    files = state_folder().glob("*.json")
     hosts = sorted({file.stem.partition("@")[0] for file in files})
     return [entry for host in hosts if (entry := find(host)) is not None]
 
@@ -242,13 +241,6 @@ def _file(host: str) -> Path:
     own = file.with_name(f"{host}@{here}.json")
     entry = _read(file)
     return own if own.exists() or (entry is not None and entry.is_elsewhere) else file
-
-
-def _older_folders() -> list[Path]:
-    """Return where version 0.1 has its files, depending on the environment of `ray-sched up`."""
-    if os.environ.get("RAY_SCHED_STATE_DIR"):
-        return []
-    return [path for path in (Path(f"/run/user/{os.getuid()}/ray_sched"),) if path.is_dir()]
 
 
 def _write_draft(entry: RunningGroup) -> Path:

@@ -204,7 +204,7 @@ class Header:
         self.has_preferences = bool(self.affinity or self.lock or self.has_locations or self.made_on)
         """True if the calls prefer executors because of an affinity, a lock, locations or their caller."""
         self.is_from_http = fields.as_json
-        self.is_cloudburst = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
+        self.is_cloudburst = not (self.reply_to or fields.as_json or options.ByteSize())
         """True if a Cloudburst client has made the call."""
         is_at_id = self.is_stored and not (to.key or is_causal or self.is_continued or self.is_step)
         self.executor_may_store = fields.executor_may_store and self.is_cloudburst and is_at_id

@@ -44,7 +44,7 @@ class Destination(NamedTuple):
     """True if the call may have a result before all its functions are done: with MULTIEXEC or several sinks.
     """
     reply_to: str = ""
-    """A ZeroMQ address for answers with the call's id (see `wire/answer_forms.py`)."""
+    """The ZeroMQ address at which a native client takes its `Answers`."""
 
     @classmethod
     def of_call(cls, call: cb.FunctionCall) -> Destination:
@@ -72,8 +72,6 @@ class Destination(NamedTuple):
         if not continuation.name:
             return self
         last = _last_call(continuation)
-        if last.reply_to:
-            return self._replace(address="", key=last.output_key or self.key, reply_to=last.reply_to)
         if last.response_address:
             return self._replace(address=last.response_address)
         if last.output_key:

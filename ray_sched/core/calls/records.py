@@ -1,8 +1,8 @@
 """Converts between the typed record of a call and the journal, which takes only tuples and built-in types.
 
 A record is `(event, ids, time, detail, values)`. For a transition, `detail` has the fields of the new state,
-and `values` has a run's number or a result for each call. Journals of released versions have this form, so it
-must not change.
+and `values` has a run's number or a result for each call. A change of this form needs a new protocol number
+(`wire/versions.py`).
 """
 
 from __future__ import annotations

@@ -66,7 +66,6 @@ class ExecutorSession:
         self.lingering: dict[int, Call] = {}
         """Calls whose functions may go on after their outcomes, by the numbers of their runs."""
         self.origin, self.is_departing = "", False
-        self.reads_stored_arguments = True
         self.pid = self.oldest_report = self.state_number = 0
         """These are copied from the executor's latest status."""
         self.reported_at = self.alive_at = self.probed_at = now
@@ -143,7 +142,6 @@ class Sessions:
         if session is None or session.id != status.session:
             session, replaced = self._begin(address, status.session, now), session
         ignored = self._follow_numbers(session, status)
-        session.reads_stored_arguments = status.reads_stored_arguments
         session.state_number = status.state_number
         session.on_status(status, now)
         return SessionNews(session, replaced, ignored)

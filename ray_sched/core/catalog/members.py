@@ -4,8 +4,7 @@ A *peer* is any group that sends updates to this one. The *members* of a system 
 that have joined it. Each member sends updates to all members that it knows, and names the live ones. So a
 group only needs the address of one member. A group is live while its updates arrive.
 
-Schedulers of Cloudburst, and groups up to version 0.4, do not name themselves. They are not
-tracked here.
+Cloudburst schedulers do not name themselves, and are not tracked here.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ from typing import Final, NamedTuple
 
 from ray_sched.config import Config
 from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire.versions import PROTOCOL, Versions
 
 SILENT_PERIODS: Final = 3
 """A group is dead after this many gossip periods without an update."""
@@ -71,6 +71,7 @@ class PeerTable:
         self._primary = config.join
         self._timeout_s = SILENT_PERIODS * config.gossip.period_s
         self._began = now
+        self._version = Versions.here().ray_sched
         self._introduced: dict[str, float] = {}
         """When other members have last named each address."""
 
@@ -128,6 +129,8 @@ class PeerTable:
             is_joined=bool(self._primary),
             joins_receiver=receiver == self._primary,
             members=self.members(now),
+            protocol=PROTOCOL,
+            version=self._version,
         )
 
     def _live(self, now: float) -> list[KnownPeer]:

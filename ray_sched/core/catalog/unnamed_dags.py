@@ -13,7 +13,7 @@ from typing import Final
 from ray_sched.core.catalog.registry import EXPIRES_S, is_private
 
 UNKNOWN_PROGRAM_S: Final = 3600.0
-"""How long the pins last if the program is not known: after a restart, or with an older client."""
+"""How long the pins last if the program is not known, as after a restart."""
 
 
 class UnnamedDags:

@@ -1,7 +1,7 @@
 """Converts between calls and the messages of the Cloudburst protocol.
 
-Cloudburst clients, and clients of 0.2, send a `FunctionCall` or a `DagCall`. Cloudburst schedulers take these
-from a native client. Cloudburst executors take a `FunctionCall`, or the schedules and triggers of a DAG.
+Cloudburst clients send a `FunctionCall` or a `DagCall`. Cloudburst schedulers take these from a native
+client. Cloudburst executors take a `FunctionCall`, or the schedules and triggers of a DAG.
 
 In the Cloudburst protocol, a *schedule* announces one function of a DAG call to its executor, and a *trigger*
 brings the result of a preceding function.
@@ -9,7 +9,6 @@ brings the result of a preceding function.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from struct import Struct
@@ -18,7 +17,6 @@ from typing import Any, Final
 from ray_sched.core.calls.call import MAX_CACHED_BYTES, Header, header_of
 from ray_sched.core.calls.effects import Sends
 from ray_sched.core.catalog.dag_plans import Plan
-from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.errors import BadMessageError
 from ray_sched.serialization.numpy_pickles import for_numpy_1
@@ -43,63 +41,31 @@ CloudburstCall = cb.FunctionCall | cb.DagCall
 
 
 def split(call: CloudburstCall, body: bytes = b"") -> tuple[Header, bytes]:
-    """Return the header and the arguments of a call, and leave neither arguments nor an id in it.
+    """Return the header and the arguments of a call, and leave no arguments in it.
 
     `body` is the serialized call, if the caller has it.
     """
-    extra = _about(call) if call.reply_to or call.once else b""
     if isinstance(call, cb.DagCall):
         is_dag, arguments = True, body or call.SerializeToString()
         call.ClearField("function_args")
     else:
         is_dag, arguments = False, call.arguments.SerializeToString()
         call.ClearField("arguments")
-    if call.id:
-        call.id = ""
     rest = call.SerializeToString()
     convert = _cached_header if len(rest) <= MAX_CACHED_BYTES else _header
-    return convert(is_dag, rest, extra), arguments
+    return convert(is_dag, rest), arguments
 
 
-def _about(call: CloudburstCall) -> bytes:
-    """Return the fields of a header that a client of 0.2 has put into the arguments."""
-    given = call.function_args if isinstance(call, cb.DagCall) else {"": call.arguments}
-    return pb.CallHeader(
-        origin=next((each.origin for each in given.values()), ""),
-        has_files=any(value.shared for each in given.values() for value in each.values),
-        arguments_hash=hash_of(given, bool(call.meaning)) if call.once else b"",
-    ).SerializeToString()
-
-
-def hash_of(given: Mapping[str, cb.Arguments], has_fingerprint: bool) -> bytes:
-    """Return `CallHeader.arguments_hash` for the arguments of each function."""
-    hashes = sorted(
-        # With a fingerprint, the names of the functions have hashes that depend on line numbers.
-        (
-            name.partition(GENERATED_MARK)[0] if has_fingerprint else name,
-            each.hash or hashlib.sha256(each.SerializeToString(deterministic=True)).digest(),
-        )
-        for name, each in given.items()
-    )
-    return hashlib.sha256(repr(hashes).encode()).digest()
-
-
-def _header(is_dag: bool, rest: bytes, extra: bytes) -> Header:
+def _header(is_dag: bool, rest: bytes) -> Header:
     call: Any = (cb.DagCall if is_dag else cb.FunctionCall).FromString(rest)
-    header = pb.CallHeader(
-        name=call.name, is_dag=is_dag, consistency=call.consistency, depth=call.depth, reply_to=call.reply_to,
-        as_json=call.as_json, prints=call.prints, traceparent=call.traceparent, fingerprint=call.meaning,
-        repetition=call.attempt,
-        options=pb.CallOptions(priority=call.priority, time_limit_ms=call.time_limit_ms, key=call.once),
-    )  # fmt: skip
+    header = pb.CallHeader(name=call.name, is_dag=is_dag, consistency=call.consistency, depth=call.depth)
     if is_dag:
         _set_destination(header, call)
-        header.executor_may_store = not call.reply_to
+        header.executor_may_store = True
     else:
-        header.result_key, header.function, header.stream = call.response_key, call.function, call.stream
-        header.options.kind, header.request_id = call.kind, call.request_id
+        header.result_key, header.request_id = call.response_key, call.request_id
         header.locations.extend(call.locations if call.source_hint == cb.STORAGE else ())
-    return Header(header.SerializeToString() + extra)
+    return Header(header.SerializeToString())
 
 
 _cached_header: Final = lru_cache(maxsize=1024)(_header)
@@ -107,7 +73,7 @@ _cached_header: Final = lru_cache(maxsize=1024)(_header)
 
 def _set_destination(header: pb.CallHeader, call: cb.DagCall) -> None:
     header.response_address, header.result_key = call.response_address, call.output_key
-    header.client_id, header.consistency, header.reply_to = call.client_id, call.consistency, call.reply_to
+    header.client_id, header.consistency = call.client_id, call.consistency
     header.ClearField("continuation")
     if call.HasField("continuation"):
         header.continuation.CopyFrom(call.continuation)

@@ -233,9 +233,8 @@ class Attempts:
         elif whole.header.caller and not whole.has_ended:
             self._delays.hold(call, HOLD, NeedsArguments(now + ARGUMENTS_S), now)
             self._given.ask_to_move(whole, now, into_message=into_message)
-        else:  # a client of 0.2 makes a new call
-            answer = failure(NOT_SHARED, cause=cb.RemoteError.NOT_SHARED)
-            self.fail(call, Outcome.NOT_RUN, NOT_SHARED, answer, now)
+        else:
+            self.fail(call, Outcome.NOT_RUN, NOT_SHARED, failure(NOT_SHARED), now)
 
     def wait_for_store(self, call: Call, now: float) -> None:
         """Delay a call whose executor cannot read an argument or an input, because the store is away."""

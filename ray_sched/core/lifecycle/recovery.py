@@ -62,8 +62,6 @@ class Recovery:
                 run.add(step)
                 if step.has_ended:
                     run.on_ended(step)
-                elif not step.inputs:  # earlier versions gave steps none
-                    self._data.dag_runs.set_inputs(run, step, now)
             elif isinstance(step.state, Sent) and (options.lock or options.limit):
                 self._data.dag_runs.restore_ended(step).add(step)
             else:

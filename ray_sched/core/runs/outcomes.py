@@ -32,8 +32,8 @@ REPORTS_AHEAD: Final = 1_000_000
 """A process numbers its reports at least this far above the last number that its predecessor has saved."""
 LAST_NUMBER: Final = 2**64 - 1
 
-SESSION, RECEIVED, STARTED, REPORTED, RESULT, POSTPONED = range(6)
-"""The kinds of records. The session's id follows, and then a run's number. Only 0.4 writes POSTPONED."""
+SESSION, RECEIVED, STARTED, REPORTED, RESULT = range(5)
+"""The kinds of records. The session's id follows, and then a run's number."""
 Record = tuple[Any, ...]
 
 
@@ -118,9 +118,6 @@ class Outcomes:
                 schedulers[session].received = number
             elif kind == STARTED:
                 outcomes.setdefault((session, number), None)
-            elif kind == POSTPONED:
-                outcomes.pop((session, number), None)
-                schedulers[session].received = max(schedulers[session].received, number)
             elif kind == RESULT:
                 outcomes[session, number] = pb.Outcome(run=number, value=rest[0])
                 outcomes.update({(session, following): None for following in rest[1:]})
@@ -184,7 +181,7 @@ class Outcomes:
         numbers = range(first, first + len(ids))
         if len(ids) != len(arguments) or numbers.stop > LAST_NUMBER:
             raise BadMessageError("a run needs an id and arguments for each call")
-        common = tuple(run.functions[:]), tuple(run.codes[:]), run.takes_blobs, run.is_pinned
+        common = tuple(run.functions[:]), tuple(run.codes[:]), run.is_pinned
         if run.headers or run.failures:
             headers = (
                 _headers_of_batch(run, common) if run.headers else repeat(run_header(run.header, *common))
@@ -391,9 +388,7 @@ class Outcomes:
             each.has_to_repeat = False
 
 
-def _headers_of_batch(
-    run: pb.Run, common: tuple[tuple[str, ...], tuple[int, ...], bool, bool]
-) -> list[RunHeader]:
+def _headers_of_batch(run: pb.Run, common: tuple[tuple[str, ...], tuple[int, ...], bool]) -> list[RunHeader]:
     if len(run.headers) != len(run.ids):
         raise BadMessageError("a batch needs a header for each call")
     return [run_header(header, *common) for header in run.headers]

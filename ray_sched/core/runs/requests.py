@@ -32,10 +32,13 @@ class RunHeader(Header):
         raw: bytes,
         functions: tuple[str, ...],
         codes: tuple[int, ...],
-        takes_blobs: bool,
         is_pinned: bool,
+        is_run: bool,
     ) -> None:
-        """Parse a header. The other arguments are fields of `Run`. Raises BadMessageError."""
+        """Parse a header. Raises BadMessageError.
+
+        `is_run` is False for a call of the Cloudburst protocol. The other arguments are fields of `Run`.
+        """
         super().__init__(raw)
         fields = self.fields
         self.functions = functions or (self.name,)
@@ -67,7 +70,7 @@ class RunHeader(Header):
         )
         self.is_plain_item = self.is_of_map and self.is_for_caller and not (has_extras or fields.stream)
         """True if the requests are items of a map that need nothing but their arguments."""
-        self.stay_bytes = self._stay_bytes() if takes_blobs else 0
+        self.stay_bytes = self._stay_bytes() if is_run else 0
         """A result of this size or more becomes a blob. With 0, no result does."""
 
     def _stay_bytes(self) -> int:
@@ -77,8 +80,7 @@ class RunHeader(Header):
             return 0
         if self.is_stored:
             return self.fields.step.stay_bytes if self.is_step else SENT_WHOLE_BYTES
-        is_understood = self.fields.takes_kept_blobs or not self.is_kept
-        return self.fields.stay_bytes if is_understood else 0
+        return self.fields.stay_bytes
 
 
 _cached_header: Final = lru_cache(maxsize=1024)(RunHeader)
@@ -88,11 +90,12 @@ def run_header(
     raw: bytes,
     functions: tuple[str, ...] = (),
     codes: tuple[int, ...] = (),
-    takes_blobs: bool = False,
     is_pinned: bool = False,
+    *,
+    is_run: bool = True,
 ) -> RunHeader:
     make = _cached_header if len(raw) <= MAX_CACHED_BYTES else RunHeader
-    return make(raw, functions, codes, takes_blobs, is_pinned)
+    return make(raw, functions, codes, is_pinned, is_run)
 
 
 class RunRequest:
@@ -203,7 +206,7 @@ class CloudburstRequest(RunRequest):
     """A one-shot call of Cloudburst's protocol."""
 
     def __init__(self, header: pb.CallHeader, arguments: bytes, entry: int, answer_to: Destination) -> None:
-        super().__init__(answer_to.call_id, run_header(header.SerializeToString()), arguments)
+        super().__init__(answer_to.call_id, run_header(header.SerializeToString(), is_run=False), arguments)
         self.entry = entry
         """The request's number in the file of unfinished calls."""
         self.answer_to = answer_to

@@ -132,7 +132,6 @@ def _constant_part(
         header=header.raw if header else b"",
         functions=functions,
         codes=codes,
-        takes_blobs=True,
         is_pinned=is_pinned,
     ).SerializeToString()
 

@@ -74,7 +74,7 @@ def _may_keep_files(header: Header, before: Given | None) -> bool:
 
     `before` is what was known of the arguments. It is None for a call that was restored from disk.
     """
-    if not (header.retries and header.fields.keeps_files and header.caller):  # a retried job has no caller
+    if not (header.retries and header.caller):  # a retried job has no caller
         return False
     if header.fields.has_replaced_files:
         return True
@@ -139,7 +139,7 @@ class GivenValues:
         return self.of[call].links if call is not None and call in self.of else frozenset()
 
     def kept_calls_need_files(self) -> bool:
-        """Return whether a call that outlives its program has files without links, as in version 0.3."""
+        """Return whether a call that outlives its program has files without links."""
         return any(
             given.in_program and not given.links and call.header.is_kept for call, given in self.of.items()
         )
@@ -188,7 +188,7 @@ class GivenValues:
         """Ask a call's program to move its large arguments: to the store, or else into the message."""
         self.follow_table(now)
         header, given = call.header, self.of.get(call)
-        to_store = header.fields.keeps_files and given is not None and given.in_program and not into_message
+        to_store = given is not None and given.in_program and not into_message
         order = answer_forms.KEEP if to_store else answer_forms.RESEND
         self._callers.answer((header.caller, header.reply_to), [call.id], [order], now)
         if given is not None:

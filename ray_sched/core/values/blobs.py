@@ -142,8 +142,6 @@ def why_not_again(call: Call) -> str:
         return "it was not written to the store"
     if call.marks or call.failures + header.fields.repetition >= header.retries:
         return "it has no `retries` left"
-    if header.has_files and not header.fields.keeps_files:
-        return "its client uses an older version of ray_sched, which does not retain large arguments"
     return ""
 
 

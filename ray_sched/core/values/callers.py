@@ -17,7 +17,6 @@ from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.numbering import Outgoing
 from ray_sched.core.values.holds import Holds
-from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.message_types import ANSWERS, LEAVE
@@ -37,7 +36,7 @@ CROWDED_S: Final = 10.0
 MAX_DEPARTED: Final = 10_000
 
 Recipient = tuple[str, str]
-"""`CallHeader.caller` and `reply_to`. A client of 0.2 has only the address, and confirms nothing."""
+"""`CallHeader.caller` and `reply_to`."""
 
 
 class _Stream:
@@ -79,10 +78,7 @@ class Callers:
         self, to: Recipient, ids: Iterable[str], values: list[bytes], now: float, calls: Sequence[Call] = ()
     ) -> None:
         """Send answers with the next `flush`. The `calls` are held until the client has them."""
-        if not to[0]:
-            messages = zip(map(str.encode, ids), values, strict=True)
-            self._effects.to_callers += [(to[1], parts) for parts in messages]
-        elif stream := self._streams.get(to[0]) or self._stream(to, now):
+        if stream := self._streams.get(to[0]) or self._stream(to, now):
             size = sum(map(len, values))
             if stream.size and stream.size + size > MESSAGE_BYTES:
                 self._send(stream, now)
@@ -96,9 +92,7 @@ class Callers:
 
     def progress(self, to: Recipient, id: str, progress: cb.Progress, now: float) -> None:
         """Send an item or printed lines with the next `flush`."""
-        if not to[0]:
-            self.answer(to, [id], [answer_forms.running(progress)], now)
-        elif (stream := self._stream(to, now)) is not None:
+        if (stream := self._stream(to, now)) is not None:
             stream.next.progress.add(id=id, progress=progress)
             stream.size += progress.ByteSize()
             self.unsent[stream] = None

@@ -53,8 +53,6 @@ FUTURES_S: Final = 86_400.0
 """Time for which a silent client keeps its futures. It is long, because the client's computer may sleep."""
 RESTORED_S: Final = 3600.0
 """Time that clients have after a restart to ask for results that they had not confirmed."""
-UNCONFIRMED_S: Final = 5.0
-"""Clients of 0.2 confirm nothing. A restarted Ingress repeats the answers that it sent within this time."""
 NOT_KEPT: Final = failure("its result was sent to the client that made the call, and was not stored")
 NOT_IN_STORE: Final = failure("its result is not in the store, which was full or did not answer")
 """Persisted rows are compared with these bytes (`kvs/store_file.py`), so the text must not change."""
@@ -200,9 +198,8 @@ class Results:
         self._unwritten: set[Call] = set()
         """Calls that will be answered once their results are stored."""
         self._restored: deque[tuple[float, Sequence[Call]]] = deque()
-        self._unconfirmed: deque[tuple[float, Sequence[Call]]] = deque()
         self._lingering: deque[tuple[float, Sequence[Call]]] = deque()
-        """These three queues hold calls until a given time."""
+        """These two queues hold calls until a given time."""
 
     def deliver(self, calls: list[Call], now: float) -> None:
         """Deliver the results of calls with one header, which have just ended."""
@@ -377,7 +374,7 @@ class Results:
         self.keys.expire(now)
         self._holds.release(self.futures.expire(now), Holder.FUTURE, now)
         self._blobs.tick(now)
-        for held in self._restored, self._unconfirmed, self._lingering:
+        for held in self._restored, self._lingering:
             while held and held[0][0] <= now:
                 self._holds.release(held.popleft()[1], Holder.TIME, now)
 
@@ -406,8 +403,6 @@ class Results:
                 self._keep_key(call, now)
             elif header.is_stored or header.is_kept or call.result.is_kept:
                 self._store(call, now)
-            if not header.caller and header.to.reply_to and call not in self._unwritten:
-                self._answer(header, [call], now)
 
     def _store(self, call: Call, now: float) -> None:
         header, result = call.header, call.result
@@ -456,8 +451,6 @@ class Results:
             self._effects.to_callers += [(to.address, (value,)) for value in values]
         elif to.reply_to:
             self.callers.answer((header.caller, to.reply_to), map(_id_of, calls), values, now, calls)
-            if not header.caller:
-                self._hold(self._unconfirmed, calls, now + UNCONFIRMED_S)
 
     def _answer_watchers(self, call: Call, now: float) -> None:
         for recipient, name in self._take_watchers(call):

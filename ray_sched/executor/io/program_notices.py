@@ -45,7 +45,7 @@ class ProgramNotices:
     def on_read(self, name: str) -> None:
         """Report a variable that the running function has read, once for the calls that run in a row."""
         function, program = nesting.current(), self._programs and self._programs.current
-        # Apps have their own variables, and older clients send no surroundings.
+        # Apps have their own variables, and Cloudburst clients send no surroundings.
         if function is None or not program or not program.files.surroundings:
             return
         if name in function.read_variables or not name.isprintable():
@@ -66,7 +66,7 @@ class ProgramNotices:
     def warn(self, text: str) -> None:
         """Send a warning to the program of the running function.
 
-        It also goes to standard error if no program may show it, as for a job or an older client.
+        It also goes to standard error if no program may show it, as for a job.
         """
         self._send_warning(text)
         request, program = self._request(), self._programs and self._programs.current

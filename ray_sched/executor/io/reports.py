@@ -39,6 +39,7 @@ from ray_sched.wire.codec import parse
 from ray_sched.wire.local_channels import LocalChannel, connect
 from ray_sched.wire.ports import MGMT_DEPART, MGMT_STATISTICS, MGMT_STATUS, PIN_ACCEPT, STATUS, tcp
 from ray_sched.wire.sockets import Channels, new_context
+from ray_sched.wire.versions import PROTOCOL, Versions
 
 logger = logging.getLogger(__name__)
 
@@ -128,6 +129,7 @@ class Reports:
         """The latest reports of functions, until they are sent."""
         self._work_due_at = 0.0
         self._pid = os.getpid()
+        self._version = Versions.here().ray_sched
         self._state: tuple[object, ...] = ()
         """What the last status contained besides the load."""
         self._serialized_state = b""
@@ -216,8 +218,8 @@ class Reports:
                     self.on_blob_orders(orders)
             elif message_type == message_types.CREDIT:
                 self.outcomes.on_credit(parse(pb.Credit, body))
-            else:
-                raise BadMessageError(f"a message of the type {message_type[:100]!r}")
+            else:  # a group with another protocol sends its error in place of a type
+                raise BadMessageError(message_type[:200].decode(errors="replace"))
 
     def start(self, request: RunRequest) -> bool:
         """Note that a run starts: see `Outcomes.start`."""
@@ -449,7 +451,8 @@ class Reports:
             labels=self.labels,
             memory_bytes=self.memory_bytes,
             stopping_runs=self.stopping_runs,
-            reads_stored_arguments=True,
+            protocol=PROTOCOL,
+            version=self._version,
             stateless=self._stateless,
         )
         self._load.fill_state(status)

@@ -2,30 +2,29 @@
 
 from __future__ import annotations
 
-from contextlib import closing
-
 import pytest
 
 import ray_sched
-from ray_sched.errors import BadMessageError, ConfigError
+from ray_sched.errors import ConfigError
 from ray_sched.wire.ports import CONNECT
-from ray_sched.wire.versions import PYTHON
+from ray_sched.wire.versions import UNNUMBERED_GREETING
 from tests.client.conftest import IP, KVS_IP, LOCAL_IP, FakeScheduler
 from tests.waiting import WAIT_S
 
 
-@pytest.mark.parametrize("words", ["owns-calls", "owns-calls jobs only-ours options=retries"])
-def test_a_group_between_0_2_and_0_3_has_to_be_upgraded_first(scheduler: FakeScheduler, words: str) -> None:
-    scheduler.reply(CONNECT, KVS_IP.encode(), f"3.12 0.2.0 {words}".encode())
-    with pytest.raises(ConfigError, match="upgrade the group first"):
+@pytest.mark.parametrize(
+    ("about", "error"),
+    [
+        ("3.12 0.7.0 owns-calls jobs", r"runs ray_sched 0\.7\.0 \(protocol 1\); upgrade the group on"),
+        ("3.12 9.0.0 protocol=99", r"runs ray_sched 9\.0\.0 \(protocol 99\); upgrade this process"),
+    ],
+)
+def test_a_group_with_another_protocol_is_refused(scheduler: FakeScheduler, about: str, error: str) -> None:
+    def greet(request: list[bytes]) -> list[bytes]:
+        is_understood = "protocol=" in about or request == [UNNUMBERED_GREETING]
+        return [KVS_IP.encode(), about.encode()] if is_understood else [KVS_IP.encode()]
+
+    scheduler.answers[CONNECT] = greet
+    with pytest.raises(ConfigError, match=error) as raised:
         ray_sched.connect(IP, local_ip=LOCAL_IP, timeout_s=WAIT_S)
-
-
-def test_a_group_of_0_4_cannot_pause(scheduler: FakeScheduler) -> None:
-    about = f"{PYTHON} 0.4.0 owns-calls jobs only-ours blocks options=retries"
-    scheduler.reply(CONNECT, KVS_IP.encode(), about.encode())
-    with (
-        closing(ray_sched.connect(IP, local_ip=LOCAL_IP, timeout_s=WAIT_S)) as client,
-        pytest.raises(BadMessageError, match="does not support pausing: upgrade it"),
-    ):
-        client.pause("shop")
+    assert f"this process runs ray_sched {ray_sched.__version__}" in str(raised.value)

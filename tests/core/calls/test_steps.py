@@ -12,6 +12,7 @@ from ray_sched.policy.default import RETRY_WAIT_S
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.answer_forms import FREE
 from tests.dags import dag
 from tests.world.group import Group
 from tests.world.messages import DIAMOND, RUNNING, arguments, functions, given, header, value
@@ -102,7 +103,7 @@ def test_the_first_result_waits_while_another_sink_needs_files_of_the_caller(gro
     group.finish(c, "first")
     assert not group.answers
     group.finish(b, "last")
-    assert group.answers == {"1": [value("first")]}
+    assert group.answers == {"1": [value("first"), FREE]}
 
 
 def test_the_first_result_waits_while_a_retry_may_need_files_of_the_caller(group: Group) -> None:
@@ -113,7 +114,7 @@ def test_the_first_result_waits_while_a_retry_may_need_files_of_the_caller(group
     group.finish(c, "first")
     assert not group.answers
     group.finish(b, "last")
-    assert group.answers == {"1": [value("first")]}
+    assert group.answers == {"1": [value("first"), FREE]}
 
 
 def test_a_job_fails_if_a_later_sink_does(group: Group) -> None:

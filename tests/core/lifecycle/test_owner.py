@@ -193,7 +193,7 @@ IN_FILE = cb.Arguments(values=[cb.Value(shared="file")]).SerializeToString()
 
 def test_a_client_is_asked_for_arguments_that_an_executor_cannot_read(group: Group) -> None:
     assert group.end(*group.submit(header(has_files=True), "1", given=IN_FILE), pb.Outcome.NOT_SHARED) == []
-    assert group.answers == {"1": [answer_forms.RESEND]}
+    assert group.answers == {"1": [answer_forms.KEEP]}
     with pytest.raises(BadMessageError):
         group.owner.replace_arguments(header(), "1", IN_FILE, group.now)
     group.owner.replace_arguments(header(), "1", arguments(5).SerializeToString(), group.now)
@@ -237,7 +237,7 @@ def stored(key: str) -> bytes:
 
 
 def test_arguments_go_to_the_store_and_then_into_the_message(group: Group) -> None:
-    fields = header(has_files=True, keeps_files=True)
+    fields = header(has_files=True)
     group.end(*group.submit(fields, "1", given=IN_FILE), pb.Outcome.NOT_SHARED)
     group.owner.replace_arguments(fields, "1", stored(GIVEN + "1"), group.now)
     again = group.end(*group.flush(), pb.Outcome.NOT_SHARED)  # it may have been sent before they came
@@ -258,7 +258,7 @@ def store_is_away(group: Group, run: RunRequest) -> list[RunRequest]:
 
 
 def test_stored_arguments_go_into_the_message_while_the_store_is_away(group: Group) -> None:
-    fields = header(has_files=True, keeps_files=True)
+    fields = header(has_files=True)
     [again] = store_is_away(group, *group.submit(fields, "1", given=stored(GIVEN + "1")))
     [again] = store_is_away(group, again)
     assert group.answers == {"1": [answer_forms.RESEND]}
@@ -271,7 +271,7 @@ def test_stored_arguments_go_into_the_message_while_the_store_is_away(group: Gro
 def test_a_call_waits_for_the_store_if_its_result_needs_it_or_its_client_is_gone(
     group: Group, fields
 ) -> None:
-    [run] = group.submit(header(has_files=True, keeps_files=True, **fields), "1", given=stored(GIVEN + "1"))
+    [run] = group.submit(header(has_files=True, **fields), "1", given=stored(GIVEN + "1"))
     if not fields:
         group.owner.results.depart(run.header.caller, group.now)
     for _ in range(3):
@@ -281,7 +281,7 @@ def test_a_call_waits_for_the_store_if_its_result_needs_it_or_its_client_is_gone
 
 
 def test_stored_arguments_that_no_call_takes_are_freed(group: Group) -> None:
-    fields = header(has_files=True, keeps_files=True, key="k")
+    fields = header(has_files=True, key="k")
     group.submit(fields, "first", given=stored(GIVEN + "first"))
     group.submit(fields, "joins", given=stored(GIVEN + "joins"))
     group.owner.replace_arguments(fields, "unknown", stored(GIVEN + "unknown"), group.now)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_sched.core.calls.numbering import Incoming
-from ray_sched.core.runs.outcomes import LAST_NUMBER, MAX_SAVED_BYTES, POSTPONED, QUIET_S, Outcomes
+from ray_sched.core.runs.outcomes import LAST_NUMBER, MAX_SAVED_BYTES, QUIET_S, Outcomes
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb
@@ -209,11 +209,3 @@ def test_reports_count_on_although_the_clock_was_set_back() -> None:
     after = Outcomes("a", [].append, _numbers.__next__, 1, 0.0)
     after.recover(before.journal, DIED)
     assert after.schedulers[0].reports.oldest > before.outcomes.schedulers[0].reports.last
-
-
-def test_a_run_that_an_earlier_version_has_postponed_has_not_started() -> None:
-    process = Process()
-    for request in process.run(1, 2):
-        process.outcomes.start(request)
-    process.journal.append((POSTPONED, request.owner.session, 2))
-    assert values_in(Process(process).reports(), range(1, 3)) == {1: DIED.value, 2: MISSED}

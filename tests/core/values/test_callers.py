@@ -7,9 +7,7 @@ import pytest
 from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.values.callers import CROWDED_S, IDLE_S, KEPT_S, MESSAGE_BYTES, QUIET_S, Callers
-from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
 from tests.world.messages import ADDRESS, CLIENT, header
 
 STREAM = 7
@@ -95,11 +93,3 @@ def test_the_stream_of_a_silent_client_ends(confirmed: int, max_bytes: int, kept
     client.callers.expire(kept_s)
     assert (client.released, client.effects.closed) == (["a"], [ADDRESS])
     assert client.confirm(0, now=kept_s) != STREAM, "the client sees that it has to look its calls up"
-
-
-def test_a_client_of_0_2_gets_a_message_for_each_answer(client: Client) -> None:
-    item = cb.Progress(item=b"item")
-    client.callers.progress(("", ADDRESS), "a", item, 0.0)
-    client.callers.answer(("", ADDRESS), ["a", "b"], [b"1", b"2"], 0.0)
-    expected = [(b"a", answer_forms.running(item)), (b"a", b"1"), (b"b", b"2")]
-    assert client.effects.to_callers == [(ADDRESS, parts) for parts in expected]

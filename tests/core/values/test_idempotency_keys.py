@@ -6,13 +6,11 @@ import pytest
 
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.cloudburst.cloudburst_messages import split
 from ray_sched.core.values import idempotency_keys
 from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
 from tests.world.group import Group
 from tests.world.messages import CHAIN, DIAMOND, RUNNING, header, ids, value
 
@@ -58,18 +56,6 @@ def test_a_key_with_other_arguments_is_refused(group: Group) -> None:
     group.call(key="k", arguments_hash=b"1")
     with pytest.raises(BadMessageError, match="use another key"):
         group.call(key="k", arguments_hash=b"2")
-
-
-def test_arguments_are_the_same_if_their_hashes_are() -> None:
-    """For example, the names of two files in shared memory with the same content."""
-
-    def hashes(file: str, hash: bytes) -> list[bytes]:
-        given = cb.Arguments(values=[cb.Value(shared=file)], hash=hash)
-        calls = cb.FunctionCall(once="k", arguments=given), cb.DagCall(once="k", function_args={"f": given})
-        return [split(call)[0].fields.arguments_hash for call in calls]
-
-    assert hashes("first", b"hash") == hashes("second", b"hash")
-    assert not {*hashes("first", b"")} & {*hashes("second", b"")}
 
 
 def test_a_client_that_retries_by_itself_gets_a_new_run(group: Group) -> None:

@@ -317,13 +317,6 @@ def test_attempts_on_cloudburst_executors_count() -> None:
     assert "no `retries` left" in group.error("b")
 
 
-def test_a_result_is_not_made_again_from_files_that_its_program_has_removed() -> None:
-    group = Pipelines(2)
-    group.lose(group.make("a", retries=1, has_files=True))
-    assert group.needs("b", "a") == []
-    assert "large arguments" in group.error("b") and group.cause("b") == (RESULT_LOST, "a")
-
-
 @pytest.mark.parametrize("restart", ["no", "journal", "snapshot"])
 def test_the_inputs_of_a_lost_result_are_made_again_too(restart: str) -> None:
     group = Pipelines()

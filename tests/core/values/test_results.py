@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ray_sched.core.calls.destination import LONG_CALL_S, ONCE, RESULTS
-from ray_sched.core.values.results import RESTORED_S, SENT_WHOLE_BYTES, UNCONFIRMED_S
+from ray_sched.core.values.results import RESTORED_S, SENT_WHOLE_BYTES
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -115,16 +115,6 @@ def test_a_client_that_resumes_an_open_call_gets_one_answer(group: Group) -> Non
     watch(group, "1", CLIENT, resumes=True)
     group.finish(run, 5)
     assert group.answers == {"1": [value(5)]}
-
-
-@pytest.mark.parametrize(("after_s", "answers"), [(0.0, 2), (UNCONFIRMED_S, 1)])
-def test_a_restarted_ingress_repeats_its_last_answers_to_clients_of_0_2(
-    group: Group, after_s: float, answers: int
-) -> None:
-    group.finish(*group.call(id="1", caller=""), 5)
-    group.later(after_s)
-    group.restart()
-    assert group.answers == {"1": [value(5)] * answers}
 
 
 @pytest.mark.parametrize("from_snapshot", [False, True])

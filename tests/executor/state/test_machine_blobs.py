@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import queue
 from contextlib import closing, nullcontext
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -17,7 +16,7 @@ from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.values.blob_names import REVOKED
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.kvs.lattices import SetLattice
-from ray_sched.serialization.values import dumps, loads
+from ray_sched.serialization.values import dumps
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from tests.executor.bench import Bench
@@ -30,25 +29,12 @@ def base_of(config, bench):
     return Mock(config=config, ip=bench.ip, tid=0, keys=None, kvs=bench.kvs, load=ExecutorLoad())
 
 
-@pytest.mark.parametrize("is_understood", [False, True])
-def test_a_kept_result_is_a_blob_only_for_a_client_that_follows_it(bench: Bench, is_understood: bool) -> None:
+def test_a_large_result_with_an_idempotency_key_is_a_blob(bench: Bench) -> None:
     bench.register("random", lambda library: os.urandom(LARGE))
     bench.start()
-    caller = {"reply_to": "a", "caller": "a", "stay_bytes": 1000, "takes_kept_blobs": is_understood}
+    caller = {"reply_to": "a", "caller": "a", "stay_bytes": 1000}
     outcome = bench.ingress.outcome(bench.ingress.run("random", options=pb.CallOptions(key="k"), **caller))
-    assert answer_forms.is_blob(outcome.value) == answer_forms.is_blob(outcome.stored) == is_understood
-    assert is_understood or len(loads(outcome.value)) == LARGE
-
-
-@pytest.mark.parametrize("destination", [{"options": pb.CallOptions(key="k")}, {"result_key": "out"}])
-def test_an_ingress_of_an_earlier_version_gets_the_result_itself(bench: Bench, destination: Any) -> None:
-    """It would store the name of a blob as the result."""
-    bench.register("random", lambda library: os.urandom(LARGE))
-    bench.start()
-    bench.ingress.takes_blobs = False
-    caller = {"reply_to": "a", "caller": "a", "stay_bytes": 1000, "takes_kept_blobs": True}
-    outcome = bench.ingress.outcome(bench.ingress.run("random", **destination, **caller))
-    assert len(loads(outcome.value)) == LARGE and not outcome.stored
+    assert answer_forms.is_blob(outcome.value) and answer_forms.is_blob(outcome.stored)
 
 
 @pytest.mark.parametrize("size", [10, 20_000_000])

@@ -8,6 +8,7 @@ from typing import Final
 from ray_sched.client.calls.answer_stream import AnswerStream
 from ray_sched.client.calls.channel import Channel, Events
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls, event_of
+from ray_sched.client.options import Options
 from ray_sched.client.peers import in_program
 from ray_sched.client.peers.capabilities import Feature, Peer
 from ray_sched.client.transport.connection import Connection
@@ -17,22 +18,11 @@ from ray_sched.code import sources
 from ray_sched.config import Config
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.cloudburst import cloudburst_messages
-from ray_sched.errors import BadMessageError, ConfigError, RaySchedError
+from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import ports
-from ray_sched.wire.message_types import (
-    BLOCKS,
-    DURABLE,
-    GIVEN_VALUES,
-    LINKS_FILES,
-    MAX_MESSAGE,
-    OPTIONS,
-    OWNS_CALLS,
-    PARTS,
-    PAUSES,
-    RUNS_NOW,
-)
-from ray_sched.wire.versions import ONLY_NATIVE
+from ray_sched.wire.message_types import DURABLE, MAX_MESSAGE, ONLY_NATIVE
 
 CLOUDBURST_OPTIONS: Final = ("retries", "retry_on", "priority", "detached", "affinity")
 """The options that work with a Cloudburst scheduler.
@@ -53,28 +43,11 @@ _CLOUDBURST_LACKS: Final = {
 
 
 def peer_of(about: str) -> Peer:
-    """Return the peer for what a scheduler says about itself. A Cloudburst one says nothing.
-
-    Raises ConfigError for a group between the versions 0.2.0 and 0.3.0.
-    """
+    """Return the peer for what a scheduler says about itself. A Cloudburst one says nothing."""
     words = about.split()
-    if OWNS_CALLS not in words:
+    if not words:
         return CloudburstPeer()
-    named = [word.removeprefix(OPTIONS).split(",") for word in words if word.startswith(OPTIONS)]
-    if not named or BLOCKS not in words:
-        raise ConfigError(
-            "this group runs a version of ray_sched before 0.3.0: upgrade the group first, and then its "
-            "clients (docs/upgrading.md)"
-        )
-    if ONLY_NATIVE in words:
-        peer = Peer(named[0], is_durable=DURABLE in words)
-        peer.takes_stored_arguments = GIVEN_VALUES in words
-        peer.takes_parts = PARTS in words
-        peer.links_files = peer.takes_stored_arguments and LINKS_FILES in words
-    else:
-        peer = MixedPeer(named[0], is_durable=DURABLE in words)
-    peer.has_pauses = PAUSES in words
-    peer.runs_now = RUNS_NOW in words
+    peer = (Peer if ONLY_NATIVE in words else MixedPeer)(is_durable=DURABLE in words)
     for word in words:
         if word.startswith(MAX_MESSAGE):
             peer.max_message_bytes = int(word.removeprefix(MAX_MESSAGE))
@@ -87,19 +60,18 @@ def own_peer(config: Config) -> Peer:
     The actor starts before any executor, and Cloudburst executors may join later.
     """
     peer = MixedPeer(is_durable=bool(config.kvs.path))
-    peer.runs_now = True
     peer.takes_stored_jobs = peer.is_durable and config.has_own_store
     peer.max_message_bytes = config.scheduler.max_message_bytes
     return peer
 
 
 class MixedPeer(Peer):
-    """A group of this version that has Cloudburst programs, or may get them.
+    """A native group that has Cloudburst programs, or may get them.
 
     Its scheduler decides for each call whether it needs values in the places of futures.
     """
 
-    splits_code = takes_stored_arguments = fetches_files = False
+    splits_code = takes_stored_arguments = takes_parts = fetches_files = False
     far_stay_bytes = 0
 
     def send_with_futures(
@@ -168,22 +140,23 @@ class CloudburstChannel(Channel):
 
 
 class CloudburstPeer(Peer):
-    """A scheduler that speaks only the Cloudburst protocol: Cloudburst's, or ray_sched 0.2."""
+    """Cloudburst's own scheduler."""
 
     channel_type = CloudburstChannel
-    takes_blocks = splits_code = tracks_programs = False
+    takes_blocks = takes_parts = splits_code = tracks_programs = False
     takes_stored_arguments = takes_body_from_store = reads_local_files = fetches_files = False
     stores_results = True
     far_stay_bytes = 0
 
-    def __init__(self) -> None:
-        super().__init__(CLOUDBURST_OPTIONS)
-
     def why_not(self, feature: Feature) -> str:
         return f"a Cloudburst scheduler {_CLOUDBURST_LACKS[feature]}"
 
-    def _why_not_options(self, names: str) -> str:
-        return f"a Cloudburst scheduler does not support the option {names}: use `ray-sched up`"
+    def check_options(self, name: str, options: Options) -> None:
+        if names := " or ".join(each for each in options.chosen() if each not in CLOUDBURST_OPTIONS):
+            raise BadMessageError(
+                f"{title(name)!r}: a Cloudburst scheduler does not support the option {names}: use "
+                "`ray-sched up`"
+            )
 
     def request_parts(self, body: bytes) -> list[bytes]:
         return [body]  # a second part would crash it
