@@ -103,7 +103,7 @@ def test_the_first_result_waits_while_another_sink_needs_files_of_the_caller(gro
     group.finish(c, "first")
     assert not group.answers
     group.finish(b, "last")
-    assert group.answers == {"1": [value("first"), FREE]}
+    assert group.answers == {"1": [value("first")]}
 
 
 def test_the_first_result_waits_while_a_retry_may_need_files_of_the_caller(group: Group) -> None:
