@@ -159,12 +159,18 @@ def what_is_persisted(config: Config) -> str:
 
 
 def warnings(config: Config) -> Iterator[str]:
-    """Yield a warning for each way in which other machines can run code here, or cannot connect."""
+    """Yield a warning for each way in which other machines can run code here, or clients cannot connect."""
     if config.host == OWN_NAME_IP:
         yield (
             f"ray-sched: warning: other machines cannot connect, because {OWN_NAME_IP} is a loopback address "
             "(see /etc/hosts); to admit them, pass this machine's IP address as --host"
         )
+    if config.security.curve:
+        from ray_sched.wire.curve import Keys, read_clients
+
+        with contextlib.suppress(ConfigError):  # only the group's own machine needs the keys
+            if keys := Keys.of_group(config.security.curve):
+                yield from (f"ray-sched: warning: {problem}" for problem in read_clients(keys)[1])
     if not config.security.curve and not config.host.startswith("127."):
         yield (
             f"ray-sched: warning: anyone who can reach {config.host} can run code here; set security.curve, "

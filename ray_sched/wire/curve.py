@@ -18,15 +18,18 @@ The management node's ports have no keys.
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import logging
 import os
-from collections.abc import Collection
+import re
+import stat
+import time
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 import zmq
-import zmq.auth
 from zmq.utils import z85
 
 from ray_sched.errors import BadMessageError, ConfigError
@@ -39,7 +42,12 @@ GROUP, EXECUTOR = "group", "executor"
 """The names of the two pairs."""
 KEYS_VARIABLE: Final = "RAY_SCHED_KEYS"
 """The environment variable with a client's folder."""
+FOR_CLIENTS: Final = (CLIENTS, FROM_ALL)
+"""The kinds of ports that admit the keys of clients."""
+RELOAD_S: Final = 1.0
+"""The age at which the clients' keys are read again."""
 
+_Kind = Literal["public", "secret"]
 _GROUP_PORTS: Final = frozenset(
     layout.connect - ports.CONNECT + port
     for layout in ports.LAYOUTS.values()
@@ -105,9 +113,10 @@ class Keys:
 
     @classmethod
     def _read(cls, folder: str | os.PathLike[str], own: str) -> Keys:
-        public, secret = _read_certificate(Path(folder) / f"{own}.key_secret", secret=True)
-        group, executor = (_read_certificate(Path(folder) / f"{name}.key")[0] for name in (GROUP, EXECUTOR))
-        return cls(public, secret, group, executor, os.path.abspath(folder))
+        pair = Path(folder) / f"{own}.key_secret"
+        secret = _read_key(pair, "secret")
+        group, executor = (_read_key(Path(folder) / f"{name}.key") for name in (GROUP, EXECUTOR))
+        return cls(_read_key(pair), secret, group, executor, os.path.abspath(folder))
 
     def __repr__(self) -> str:
         return f"<keys of {self.public.decode()}>"
@@ -145,42 +154,68 @@ def check_keys(folder: str) -> None:
     Keys.of_executor(folder)
 
 
+def read_clients(keys: Keys) -> tuple[set[bytes], list[str]]:
+    """Return the clients' public keys, and a message for each file that has none.
+
+    A bad file admits nobody, and does not affect the others. Raises OSError if the process lacks resources.
+    """
+    folder = Path(keys.folder, CLIENTS)
+    found, problems = set(), []
+    try:
+        files = sorted((folder if folder.is_dir() else folder.parent).iterdir())
+    except OSError as error:
+        return set(), [_unreadable(folder, error)]
+    for file in files:
+        try:
+            if file.suffix == ".key":
+                found.add(_key_in(file, "public"))
+        except OSError as error:
+            problems.append(_unreadable(file, error))
+        except ValueError as error:
+            problems.append(f"{file} admits no client: {error}")
+    return found - {keys.group, keys.executor}, problems
+
+
+def _unreadable(path: Path, error: OSError) -> str:
+    """Return the message for a path, or raise the error if it says nothing about the path."""
+    if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
+        raise error
+    return f"{path} admits no client: {error.strerror}"
+
+
 class AdmittedKeys:
     """The public keys that may connect to the ports of a process. Those of clients may change."""
 
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
-        self._read_at = -1
-        self._clients: Collection[bytes] = ()
+        self._clients: set[bytes] = set()
+        self._problems: list[str] = []
+        self._folder_changed_ns: int | None = None
+        self._stale_at = 0.0
 
-    def has(self, admits: str, binary_key: bytes) -> bool:
+    def has(self, admits: str, key: bytes) -> bool:
         """Return whether a key may connect to a port. `admits` is one of the four names in `ports`."""
-        keys, key = self._keys, z85.encode(binary_key)
+        keys = self._keys
         if key == keys.group:
             return True
-        admits_functions = admits == CLIENTS and keys.functions_call
-        if key == keys.executor and (admits in (FROM_EXECUTORS, FROM_ALL) or admits_functions):
-            return True
-        if admits in (CLIENTS, FROM_ALL) and key in self._read_clients():
-            return True
-        log.warning(
-            "a connection was refused: its access key %s is not authorized for %s", key.decode(), admits
-        )
-        return False
+        if key == keys.executor:
+            return admits in (FROM_EXECUTORS, FROM_ALL) or (admits == CLIENTS and keys.functions_call)
+        return admits in FOR_CLIENTS and key in self.clients()
 
-    def _read_clients(self) -> Collection[bytes]:
-        folder = Path(self._keys.folder, CLIENTS)
-        is_flat = not folder.is_dir()
-        if is_flat:
-            folder = folder.parent
-        try:
-            changed_at = folder.stat().st_mtime_ns
-            if changed_at != self._read_at:
-                found = {*zmq.auth.load_certificates(folder)}
-                self._clients = found - {self._keys.executor} if is_flat else found
-                self._read_at = changed_at
-        except (OSError, ValueError) as error:
-            log.warning("the clients' access keys could not be reloaded: %s", error)
+    def clients(self) -> set[bytes]:
+        """Return the clients' keys. A new or deleted file counts at once, a changed one within RELOAD_S."""
+        changed_ns = None
+        with contextlib.suppress(OSError):
+            changed_ns = Path(self._keys.folder, CLIENTS).stat().st_mtime_ns
+        if changed_ns == self._folder_changed_ns and time.monotonic() < self._stale_at:
+            return self._clients
+        with contextlib.suppress(OSError):  # the next use tries again
+            self._clients, problems = read_clients(self._keys)
+            for problem in problems:
+                if problem not in self._problems:
+                    log.warning("%s", problem)
+            self._problems, self._folder_changed_ns = problems, changed_ns
+            self._stale_at = time.monotonic() + RELOAD_S
         return self._clients
 
 
@@ -194,16 +229,32 @@ def _is_readable_by_others(file: Path) -> bool:
     return bool(found.st_mode & (0o037 if is_from_root else 0o077))
 
 
-def _read_certificate(file: Path, *, secret: bool = False) -> tuple[bytes, bytes]:
-    """Return the public key and, with `secret`, the secret one."""
+def _read_key(file: Path, kind: _Kind = "public") -> bytes:
+    """Return a key that the process needs. Raises ConfigError."""
     try:
-        if secret and _is_readable_by_others(file):
+        if kind == "secret" and _is_readable_by_others(file):
             raise ConfigError(f"{file} can be read by others: chmod 600 {file}")
-        public, own = zmq.auth.load_certificate(file)
+        return _key_in(file, kind)
     except (OSError, ValueError) as error:
         raise ConfigError(
             f"{file} contains no access key: {error}; create keys with: ray-sched keys new NAME"
         ) from None
-    if secret and own is None:
-        raise ConfigError(f"{file} contains no secret access key; create one with: ray-sched keys new NAME")
-    return public, own or b""
+
+
+def _key_in(file: Path, kind: _Kind) -> bytes:
+    """Return a key of a certificate. Raises OSError or ValueError.
+
+    `zmq.auth.load_certificate` accepts any text as a key, and misses the line after a byte order mark.
+    """
+    if not stat.S_ISREG(file.stat().st_mode):  # reading a pipe would block
+        raise ValueError("it is not a regular file")
+    text = file.read_text("utf-8-sig", "replace")
+    if "\0" in text:
+        raise ValueError("it is not UTF-8 text")
+    line = re.search(rf"^[ \t]*{kind}-key[ \t]*=(.*)", text, re.MULTILINE)
+    if line is None:
+        raise ValueError(f"it has no line with {kind}-key")
+    key = line[1].strip().strip("\"'").encode()
+    if len(key) != 40 or not {*key} <= {*z85.Z85CHARS}:
+        raise ValueError(f"its {kind}-key is not 40 characters of Z85")
+    return key

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import shutil
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -13,24 +14,24 @@ import psutil
 import pytest
 import zmq
 from click.testing import CliRunner
-from zmq.utils import z85
 
 import ray_sched
-from ray_sched.cli import key_files
+from ray_sched.cli import key_files, starting
 from ray_sched.cli.main import main
 from ray_sched.cluster import names
+from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, ConfigError, KeyMissingError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire.authentication import Authenticator
-from ray_sched.wire.curve import AdmittedKeys, Keys
-from ray_sched.wire.ports import CLIENTS, FROM_GROUP, RELAY
-from ray_sched.wire.sockets import Channels, bind_pull
+from ray_sched.wire.curve import AdmittedKeys, Keys, read_clients
+from ray_sched.wire.ports import CLIENTS, CONNECT, FROM_GROUP, RELAY
+from ray_sched.wire.sockets import Channels, bind_pull, new_context
 from tests.addresses import new_address
 from tests.security import admission
 from tests.security.admission import Port, table
 from tests.security.conftest import CLIENT, EXECUTORS, HOST
 from tests.security.users import needs_root
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, eventually
 
 
 def test_everything_works_with_a_key(alice: ray_sched.Client, actors: dict[str, Any]) -> None:
@@ -129,6 +130,101 @@ def test_clients_are_added_and_removed_without_a_restart(actors: dict[str, Any],
         ray_sched.connect(HOST, timeout_s=WAIT_S, keys=bob)
 
 
+@pytest.mark.parametrize("host", [HOST, f"{HOST}:{RELAY}"], ids=["ports", "relay"])
+def test_a_revoked_client_is_disconnected(
+    alice: ray_sched.Client, keys_folder: Path, host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ray_sched.runtime.nesting.home", None)  # executors run in this process
+
+    def is_refused(use: Callable[[], object]) -> bool:
+        assert alice.submit(abs, -1).result(WAIT_S) == 1
+        try:
+            use()
+        except AccessDeniedError:
+            return True
+        return False
+
+    with ray_sched.connect(host, keys=key_files.new("dave", keys_folder)) as dave:
+        dave.put("of dave", 1)
+        assert dave.submit(abs, -1).result(WAIT_S) == 1
+        (keys_folder / "clients/dave.key").unlink()
+        eventually(lambda: is_refused(dave.list), "the scheduler refuses him")
+        eventually(lambda: is_refused(lambda: dave.put("of dave", 2)), "the store refuses him")
+        with pytest.raises(AccessDeniedError, match="it was revoked"):
+            dave.list()
+
+
+@pytest.mark.parametrize(
+    "revoke", [Path.unlink, lambda file: file.write_text("")], ids=["deleted", "emptied"]
+)
+def test_only_the_connections_of_a_revoked_key_end(
+    ip: str, tmp_path: Path, revoke: Callable[[Path], object]
+) -> None:
+    clients = {name: Keys.of_client(key_files.new(name, tmp_path)) for name in ("alice", "bob")}
+    with ExitStack() as stack:
+        context = new_context()
+        stack.callback(context.destroy, 0)
+        authenticator = stack.enter_context(closing(Authenticator(context, Keys.of_group(str(tmp_path)))))
+        inbox = bind_pull(context, ip, CONNECT, "nobody", authenticator=authenticator, admits=CLIENTS)
+
+        def connect(name: str) -> zmq.Socket[bytes]:
+            """Return a socket with an event for the end of the new connection."""
+            socket = stack.enter_context(context.socket(zmq.PUSH))
+            socket.linger = 0
+            clients[name].connect(socket, CONNECT)
+            ends = stack.enter_context(socket.get_monitor_socket(zmq.EVENT_DISCONNECTED))
+            socket.connect(f"tcp://{ip}:{CONNECT}")
+            socket.send(b"hello")
+            assert inbox.poll(WAIT_S * 1000) and inbox.recv() == b"hello"
+            return ends
+
+        ends = [(name, connect(name)) for name in ["alice", "bob"] * 5]
+        revoke(tmp_path / "clients/bob.key")
+        assert all(each.poll(WAIT_S * 1000) for name, each in ends if name == "bob")
+        assert not any(each.poll(20) for name, each in ends if name == "alice")
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        (b"", "it has no line with public-key"),
+        (b'public-key = "cut off', "its public-key is not 40 characters"),
+        ("public-key".encode("utf-16"), "it is not UTF-8 text"),
+        (None, "it is not a regular file"),
+    ],
+)
+def test_a_bad_key_file_is_named_and_hides_no_change(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, content: bytes | None, reason: str
+) -> None:
+    bob, group = Keys.of_client(key_files.new("bob", tmp_path)), Keys.of_group(str(tmp_path))
+    assert group is not None
+    admitted, bad = AdmittedKeys(group), tmp_path / "clients/bad.key"
+    assert admitted.has(CLIENTS, bob.public)
+    if content is None:
+        bad.mkdir()
+    else:
+        bad.write_bytes(content)
+    (tmp_path / "clients/bob.key").unlink()
+    erin = Keys.of_client(key_files.new("erin", tmp_path))
+    eventually(lambda: admitted.clients() == {erin.public}, "only Erin is admitted")
+    message = f"{bad} admits no client: {reason}"
+    assert caplog.text.count(message) == 1
+    assert message in "".join(starting.warnings(Config().replace(**{"security.curve": str(tmp_path)})))
+
+
+@pytest.mark.parametrize("has_comments", [True, False])
+@pytest.mark.parametrize("line_end", ["\r\n", " \t\n", "\n\n", "\r"])
+def test_key_files_are_read_as_people_save_them(tmp_path: Path, line_end: str, has_comments: bool) -> None:
+    alice = key_files.new("alice", tmp_path)
+    before = Keys.of_client(alice)
+    for file in tmp_path.rglob("*.key*"):
+        lines = [line for line in file.read_text().splitlines() if has_comments or "-key =" in line]
+        file.write_bytes((line_end.join(lines) + line_end).encode("utf-8-sig"))
+    group = Keys.of_group(str(tmp_path))
+    assert group is not None
+    assert (Keys.of_client(alice), read_clients(group)) == (before, ({before.public}, []))
+
+
 def test_keys_are_made_by_a_command(tmp_path: Path) -> None:
     command = ["keys", "new", "alice", "--dir", str(tmp_path)]
     made = CliRunner().invoke(main, command)
@@ -174,8 +270,8 @@ def test_the_keys_may_be_a_secret_of_kubernetes(tmp_path: Path) -> None:
         (secret / file.name).chmod(0o440)
     group = Keys.of_group(str(secret))
     assert group is not None
-    assert AdmittedKeys(group).has(CLIENTS, z85.decode(alice.public))
-    assert not AdmittedKeys(group).has(CLIENTS, z85.decode(group.executor))
+    assert AdmittedKeys(group).has(CLIENTS, alice.public)
+    assert not AdmittedKeys(group).has(CLIENTS, group.executor)
 
 
 def test_addresses_for_answers_need_a_key(ip: str, keys_folder: Path) -> None:
