@@ -54,7 +54,9 @@ def _assignments_in(file: Path) -> Iterator[str]:
 
     try:
         text = file.read_text("utf-8-sig")
-    except UnicodeDecodeError:
+        if "\0" in text:
+            raise UnicodeError("UTF-16 or UTF-32 without a byte order mark")
+    except UnicodeError:
         raise click.UsageError(f"{file} is not valid UTF-8") from None
     except OSError as error:
         raise click.UsageError(f"{file} cannot be read: {error.strerror}") from None
@@ -202,7 +204,8 @@ def _watch(
     "--include",
     metavar="PATTERN",
     multiple=True,
-    help="Include matching files even though git ignores them. Uses .gitignore syntax. Can be repeated.",
+    help="Include matching files even though git ignores them, or they look like secrets or databases. Uses "
+    ".gitignore syntax. Can be repeated.",
 )
 @click.option(
     "--exclude",

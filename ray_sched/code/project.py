@@ -9,6 +9,7 @@ Frameworks find code through strings and `sys.path`, so a guess from imports wou
    the folder is not, because it may be private. `Project.broken_links` names its links.
 4. The user's own modules in other folders are sent if the project imports them.
 5. Secret keys and tokens of ray_sched are never sent, unless they are written into code (`secret_files.py`).
+   Other secrets, and databases that git does not track, are sent only if `--include` names the file.
 6. Whatever is left out has a reason in `Project.left_out`.
 """
 
@@ -68,7 +69,7 @@ class Project:
     secrets: dict[str, str] = field(default_factory=dict)
     """The files that are left out because they have one of our secrets, and which one that is."""
     suspects: dict[str, str] = field(default_factory=dict)
-    """The files that are sent although they look like a secret or a database, and which of the two."""
+    """The files that look like a secret or a database, and which of the two. Most are left out."""
     unsendable: set[str] = field(default_factory=set)
     """The files and links that git tracks, and that cannot be in a release."""
     git_errors: dict[str, str] = field(default_factory=dict)
@@ -110,11 +111,14 @@ class Project:
         lines += [
             f"{self.relative(path)} looks like {what}, and every client of the group can read it. To exclude "
             "it, use --exclude."
+            if path in self.files
+            else f"{self.relative(path)} is excluded, because it looks like {what}. To send it, use "
+            "--include."
             for path, what in sorted(self.suspects.items())
         ]
         lines += [
             f"{self.relative(path)} is excluded although git tracks it ({self.left_out[path]})."
-            for path in sorted(self.unsendable - self.secrets.keys())
+            for path in sorted(self.unsendable - self.secrets.keys() - self.suspects.keys())
             if path in self.left_out
         ]
         lines += [
@@ -170,7 +174,8 @@ def project_of(
     Args:
         settings: The release's settings. They may name modules and a `PYTHONPATH`.
         folder: The project's folder.
-        include: Patterns of files that are sent although git ignores them, or paths outside of the folder.
+        include: Patterns of files that are sent although git ignores them or they look like secrets, or
+            paths outside of the folder.
         exclude: Patterns of files that are not sent.
     """
     if isinstance(include, str) or isinstance(exclude, str):
@@ -188,7 +193,7 @@ def project_of(
     for each in outside:
         if not os.path.exists(path := os.path.join(real, each)):
             raise InvalidArgumentError(f"--include {each} does not exist")
-        walk.add_root(os.path.realpath(path))
+        walk.add_root(os.path.realpath(path), is_named=True)
     given = filter(None, settings.env.get("PYTHONPATH", "").split(os.pathsep))
     project.path = [real, *(os.path.realpath(os.path.join(real, each)) for each in given)]
     hints = settings.setup, settings.around, *settings.env.values()
@@ -235,6 +240,8 @@ class _Entry(NamedTuple):
     """The pattern that ignores the entry, or a folder above it."""
     is_included: bool = False
     """Whether `--include` names the entry, or a folder above it."""
+    is_named: bool = False
+    """Whether `--include` names the entry itself."""
     is_beside_code: bool = False
 
 
@@ -250,11 +257,10 @@ class _Walk:
         self._links: deque[_Entry] = deque()
         """The links whose targets were not looked at yet."""
 
-    def add_root(self, path: str) -> None:
+    def add_root(self, path: str, *, is_named: bool = False) -> None:
         """Add a file or a folder with what its links lead to, unless the project has that place already."""
-        self._add_root(
-            _Entry(path, path, IgnoreRules.above(Path(path)) if os.path.isdir(path) else IgnoreRules())
-        )
+        rules = IgnoreRules.above(Path(path)) if os.path.isdir(path) else IgnoreRules()
+        self._add_root(_Entry(path, path, rules, is_named=is_named))
         while self._links:
             link = self._links.popleft()
             target = self._project.links[link.path]
@@ -328,18 +334,21 @@ class _Walk:
 
     def _add_unless_secret(self, entry: _Entry) -> None:
         project, path = self._project, entry.path
-        with open(path, "rb") as file:
-            head = file.read(secret_files.HEAD_BYTES)
+        head = secret_files.head_of(path)
         if not _is_code(path) and (
             secret := secret_files.own_secret(path, head, is_included=entry.is_included)
         ):
             project.left_out[path] = project.secrets[path] = secret
             return
+        if suspicion := secret_files.looks_like(path, head) or secret_files.looks_like(entry.alias, head):
+            project.suspects[path] = suspicion
+            is_tracked_data = suspicion == secret_files.DATABASE and entry.alias in entry.rules.tracked
+            if not (entry.is_named or is_tracked_data or _is_code(path) or _is_code(entry.alias)):
+                project.left_out[path] = f"it looks like {suspicion}"
+                return
         project.files[path] = os.path.getsize(path)
         if entry.ignored_by and not entry.is_included:
             project.ignored_code.add(path)
-        if suspicion := secret_files.looks_like(path, head):
-            project.suspects[path] = suspicion
 
     def _add_folder(self, folder: _Entry) -> None:
         project = self._project
@@ -378,8 +387,8 @@ class _Walk:
         ignored_by = folder.ignored_by or rules.reason(alias, is_folder)
         if alias in rules.tracked and (not is_folder or os.path.islink(path)):
             ignored_by = ""
-        is_included = bool(self._match(self._include, alias, is_folder)) or folder.is_included
-        return _Entry(path, alias, rules, ignored_by, is_included)
+        is_named = bool(self._match(self._include, alias, is_folder))
+        return _Entry(path, alias, rules, ignored_by, is_named or folder.is_included, is_named)
 
     def _match(self, patterns: list[PathPattern], alias: str, is_folder: bool) -> str:
         """Return the `--include` or `--exclude` option whose pattern matches an entry; "" if none does."""

@@ -1,11 +1,12 @@
 """Finds the files of a project that should not reach the store, where every client can read them.
 
-Our own secrets are recognized at the start of a file, which is then left out unless it is code. For other
-secrets there is only a guess. An app may need these files, so they are sent, and `deploy` names them.
+Our own secrets are recognized at the start of a file, and are never sent. For other secrets there is only a
+guess, so `--include` overrides it. Code is always sent, because the app would not start without it.
 """
 
 from __future__ import annotations
 
+import codecs
 import fnmatch
 import os
 import re
@@ -21,14 +22,33 @@ _HEX_TOKEN: Final = re.compile(rb"\s*[0-9a-f]{64}\s*")
 _CALL_TOKEN: Final = re.compile(rb"rs\.[A-Za-z0-9][\w-]{0,62}\.[\w-]{43}(?![\w-])")
 _TOKEN_VARIABLE: Final = re.compile(rb"""(RAY_SCHED_WEB_TOKEN|RAY_AUTH_TOKEN)["']?[ \t]*[=:][ \t]*["']?\w""")
 """A variable with a value. `NAME=$OTHER` has none."""
-_PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY")
+_PRIVATE_KEY: Final = re.compile(
+    rb"^[ \t]*(-----BEGIN [A-Z ]*PRIVATE KEY|PuTTY-User-Key-File)|PRIVATE KEY-----(\s|\\[rn])+[\w+/]",
+    re.MULTILINE,
+)
+"""A key on lines of its own, or in a string. A script that only mentions the header has none."""
 
 _SECRET_NAMES: Final = (
-    ".env", ".env.*", "*.env", ".netrc", ".pgpass", ".pypirc", ".npmrc", "*.p12", "*.pfx", "*.jks",
-    "credentials", "credentials.*", "secret.*", "secrets.*", "local_settings.py",
+    ".env", ".env[._-]*", "*.env", ".envrc", ".netrc", ".pgpass", ".pypirc", ".npmrc", ".git-credentials",
+    "*.key", "*.p12", "*.pfx", "*.jks", "credentials", "local_settings.py",
+    *(
+        f"{stem}.{suffix}"
+        for stem in ("credentials", "secret", "secrets", ".secrets")
+        for suffix in ("py", "json", "yaml", "yml", "toml", "ini", "cfg", "conf", "txt", "csv", "xml")
+    ),
 )  # fmt: skip
 _DATABASE_NAMES: Final = ("*.db", "*.sqlite", "*.sqlite3", "*.duckdb", "*.rdb", "*.dump", "*.sql.gz")
 _SAMPLES: Final = (".example", ".sample", ".template")
+DATABASE: Final = "a database"
+
+
+def head_of(path: str) -> bytes:
+    """Return the start of a file, as UTF-8 if it has a byte order mark. Raises OSError."""
+    with open(path, "rb") as file:
+        head = file.read(HEAD_BYTES)
+    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # Windows PowerShell writes these
+        return head.decode("utf-16", "replace").encode()
+    return head.removeprefix(codecs.BOM_UTF8)
 
 
 def own_secret(path: str, head: bytes, *, is_included: bool) -> str:
@@ -76,6 +96,6 @@ def looks_like(path: str, head: bytes) -> str:
     if not head:
         return ""
     if head.startswith(b"SQLite format 3\0") or has_name(_DATABASE_NAMES):
-        return "a database"
+        return DATABASE
     has_secret = any(each.search(head) for each in (_PRIVATE_KEY, _SECRET_KEY, _CALL_TOKEN, _TOKEN_VARIABLE))
     return "a secret" if has_secret or has_name(_SECRET_NAMES) else ""

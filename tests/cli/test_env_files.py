@@ -24,6 +24,20 @@ def test_values_may_have_several_lines_and_name_other_variables(
     assert variables_in(tmp_path / "env") == {"KEY": "one\ntwo", "PORT": "1", "URL": "db:1/shop"}
 
 
+@pytest.mark.parametrize("line_end", ["\r\n", " \t\n", "\n\n", " \r\n\r\n"])
+def test_a_file_is_read_as_people_save_it(tmp_path: Path, line_end: str) -> None:
+    lines = ["A=1", "export B='x '", 'C="${A}"', "D=", ""]
+    (tmp_path / "env").write_bytes(line_end.join(lines).encode("utf-8-sig"))
+    assert variables_in(tmp_path / "env") == {"A": "1", "B": "x ", "C": "1", "D": ""}
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252"])
+def test_another_encoding_is_named(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "env").write_text("A=1" if encoding == "utf-16-le" else "A=ä", encoding)
+    with pytest.raises(click.UsageError, match="is not valid UTF-8"):
+        variables_in(tmp_path / "env")
+
+
 @pytest.mark.parametrize("line", ["a secret", 'A="secret'])
 def test_an_error_names_the_line_without_showing_it(tmp_path: Path, line: str) -> None:
     (tmp_path / "env").write_text(f"A=1\n\n{line}")

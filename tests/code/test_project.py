@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
+import re
 import shutil
 import sqlite3
 from contextlib import closing
@@ -49,29 +51,59 @@ def test_our_secrets_never_enter_a_release(tmp_path: Path, include: list[str]) -
     assert "keys/group.key_secret is excluded, because it contains a secret access key." in project.warnings()
 
 
-def test_files_that_look_like_secrets_or_databases_are_named(tmp_path: Path) -> None:
+PRIVATE_KEY = "-----BEGIN OPENSSH PRIVATE KEY-----\nb3BlbnNzaC1rZXktdjEA\n"
+
+
+def test_secrets_and_databases_are_left_out_but_code_is_sent(tmp_path: Path) -> None:
     write(tmp_path, [".env", ".env.example", "shop/tasks.py", "shop/credentials.py", "old.dump"], "a = 1")
     write(tmp_path, [".gitignore"], "credentials.py")
-    write(tmp_path, ["server.pem"], "-----BEGIN RSA PRIVATE KEY-----")
+    write(tmp_path, ["shop/secret.html", "shop/rsa.js"], "header = '-----BEGIN RSA PRIVATE KEY-----'")
+    write(tmp_path, ["server.pem"], PRIVATE_KEY)
+    write(tmp_path, ["account.json"], json.dumps({"private_key": PRIVATE_KEY}))
     write(tmp_path, ["shop/http.py"], f"TOKEN = 'rs.billing.{'x' * 43}'")
     with closing(sqlite3.connect(tmp_path / "orders")) as database:
         database.execute("CREATE TABLE orders (number)")
     project = scanned(tmp_path)
-    assert len(project.files) == 9
-    assert [line.partition(",")[0] for line in project.warnings()] == [
-        ".env looks like a secret",
-        "old.dump looks like a database",
-        "orders looks like a database",
-        "server.pem looks like a secret",
+    assert names(project) == {
+        *(".env.example", ".gitignore", "shop/secret.html", "shop/rsa.js"),
+        *("shop/tasks.py", "shop/credentials.py", "shop/http.py"),
+    }
+    assert [re.split(r"\. |, and", line)[0] for line in project.warnings()] == [
+        ".env is excluded, because it looks like a secret",
+        "account.json is excluded, because it looks like a secret",
+        "old.dump is excluded, because it looks like a database",
+        "orders is excluded, because it looks like a database",
+        "server.pem is excluded, because it looks like a secret",
         "shop/credentials.py looks like a secret",
         "shop/http.py looks like a secret",
     ]
-    assert project.listing()[-6:] == project.warnings()
+    assert project.listing()[-7:] == project.warnings()
     assert "shop/credentials.py" not in names(scanned(tmp_path, exclude=["credentials.py"]))
 
 
+@needs_git
+def test_a_secret_is_sent_only_if_include_names_the_file(tmp_path: Path) -> None:
+    folder = tmp_path / "project"
+    write(folder, ["tls/server.pem", "../tls.pem", "../lib/id_rsa"], PRIVATE_KEY)
+    write(folder, ["cities.db", "../variables"], "a = 1")
+    (folder / ".env").symlink_to(tmp_path / "variables")
+    git(folder, "init")
+    git(folder, "add", ".")
+    assert names(scanned(folder)) == names(scanned(folder, include=["tls", "../lib"])) == {"cities.db"}
+    named = scanned(folder, include=["*.pem", ".env", "../tls.pem"])
+    assert names(named) == {"cities.db", "tls/server.pem", "../variables", "../tls.pem"}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("line_end", ["\n", " \r\n\r\n"])
+def test_secrets_are_found_as_people_save_them(tmp_path: Path, encoding: str, line_end: str) -> None:
+    for name, text in {"id_ed25519": PRIVATE_KEY, "auth_token": "0123456789abcdef" * 4 + "\n"}.items():
+        (tmp_path / name).write_bytes(text.replace("\n", line_end).encode(encoding))
+    assert names(scanned(tmp_path)) == set()
+
+
 def test_all_that_is_left_out_has_a_reason(tmp_path: Path) -> None:
-    sent = {".env", "shop/tasks.py", "shop/locale/de.mo", "shop/local.py", "shop/fast.so"}
+    sent = {".flake8", "shop/tasks.py", "shop/locale/de.mo", "shop/local.py", "shop/fast.so"}
     sent |= {"shop/generated/__init__.py", "shop/generated/messages.py"}
     write(tmp_path, sent, "raise SystemExit")
     write(tmp_path, ["key.pem", "backup/dump.sql", "shop/media/upload.py", "shop/generated/cache.bin"])
