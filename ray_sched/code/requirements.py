@@ -264,6 +264,8 @@ def _problem_of(line: PipLine) -> str:
         return (
             "Ray would log the password or token in this URL; write ${NAME} instead, and set it on the nodes"
         )
+    if line.text.startswith("--hash"):  # pip would install the package without checking it
+        return "--hash belongs to no requirement; remove the empty line before it, or end that line with \\"
     if not all(map(_ABSOLUTE.match, line.options.constraint)):
         return (
             "constraints with a relative path do not exist on the executors' machines; use a URL, or pin the "
@@ -316,6 +318,7 @@ def _joined_lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield each non-empty line with its continuation lines, and the number of the last of them."""
     joined = ""
     lines = ["" if line.lstrip().startswith("#") else line for line in text.splitlines()]
+    lines = [re.sub(r"(?<=\s\\)\s+$", "", line) for line in lines]  # pip would reject spaces after " \"
     for number, line in enumerate([*lines, ""], 1):
         if line.endswith("\\"):
             joined += line.strip("\\")

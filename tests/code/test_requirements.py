@@ -219,6 +219,16 @@ def test_the_locale_decodes_what_is_not_utf_8(tmp_path: Path, monkeypatch: pytes
     assert lines_of(tmp_path, "a  # café".encode("cp1252")) == ["a"]
 
 
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", " \t\n", " \r\n"])
+def test_hashes_stay_with_their_requirement(tmp_path: Path, line_end: str) -> None:
+    file, lines = tmp_path / "requirements.txt", ["", "a==1 \\", "  --hash=sha256:12", "", "b", ""]
+    file.write_bytes(line_end.join(lines).encode("utf-8-sig"))
+    assert read_requirements(file) == ["a==1 --hash=sha256:12", "b"]
+    file.write_bytes((line_end * 2).join(lines).encode())
+    with pytest.raises(InvalidArgumentError, match="line 5: --hash belongs to no requirement"):
+        read_requirements(file)
+
+
 @pytest.mark.parametrize("content", [b"# coding: unknown\na", b"\xff\xfea", "a".encode("utf-16-le")])
 def test_a_file_that_cannot_be_decoded_is_refused(tmp_path: Path, content: bytes) -> None:
     with pytest.raises(InvalidArgumentError, match="save it as UTF-8"):
