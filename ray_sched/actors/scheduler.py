@@ -135,9 +135,12 @@ class SchedulerActor:
         self._metrics = MetricsPublisher(config, "scheduler", self.samples)
 
     def _run(self) -> None:
+        from ray_sched.scheduler.migrations import migrate
+
         while not self._catalog.is_loaded.is_set():
             try:
                 self._catalog.versions.read()
+                migrate(self._config, self._kvs, self._catalog.store, self._catalog.versions)
                 self._functions.setups.load()
                 self._apps.load()
                 self._sync.load()

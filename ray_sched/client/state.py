@@ -19,6 +19,8 @@ from collections import Counter as Counts
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, ClassVar, Final
 
+from ray_sched.client.dictionary_migration import MIGRATED, migrate_dictionary
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.errors import BadMessageError, InvalidArgumentError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
@@ -34,6 +36,7 @@ HINT: Final = dumps("a counter: read it with client.counter(key).value")
 """The value at a counter's store key, beside the clock."""
 GENERATION: Final = "/~generation"
 """The suffix of a counter's second store key."""
+REMEMBERED_DICTIONARIES: Final = 10_000
 
 
 class _Writer:
@@ -72,6 +75,8 @@ class State:
         self._lock = threading.Lock()
         self._writers: dict[str, _Writer] = {}
         """This process's writer for each counter."""
+        self.migrated: BoundedDict[str, None] = BoundedDict(REMEMBERED_DICTIONARIES)
+        """The dictionaries that are known to need no migration."""
 
     @property
     def kvs(self) -> KvsClient:
@@ -113,6 +118,7 @@ class State:
         elif isinstance(held, SetLattice):
             with contextlib.suppress(BadMessageError):  # it is a set
                 SharedDict(self, key).clear()
+            self.kvs.remove(key + MIGRATED)
         self.kvs.remove(key)
         return held is not None
 
@@ -198,62 +204,58 @@ class SharedDict(_AtKey, MutableMapping[Any, Any]):
 
     _what = "a dict"
 
-    def _keys_of(self, entry: Any, *, with_equal_numbers: bool = False) -> list[str]:
-        """Return the store keys that may hold an entry. The first one is written, and has priority.
-
-        Version 0.2 wrote the others: it used the `repr` of the entry as it was given.
-        """
+    def _key_of(self, entry: Any) -> str:
+        """Return the store key of an entry."""
         normal = _normalized(entry)
         if not isinstance(normal, (str, int, numbers.Number, bytes, tuple, type(None))):
             raise InvalidArgumentError(
                 f"dict {self.key!r}: a key must be a string or a number, got {entry!r}"
             )
-        forms = [normal, entry]
-        if with_equal_numbers and isinstance(normal, int) and abs(normal) <= 2**53:
-            forms += [form for form in (float(normal), bool(normal)) if form == normal]
-        return [*dict.fromkeys(f"{self.key}/{form!r}" for form in forms)]
+        return f"{self.key}/{normal!r}"
 
-    def _stored(self, entry: Any) -> dict[str, Lattice]:
-        """Return the lattices of an entry, by store key. Raises KeyError if there are none."""
-        keys = self._keys_of(entry, with_equal_numbers=True)
-        found = self._state.kvs.get_many(keys)
-        stored = {key: lattice for key in keys if (lattice := found[key]) is not None}
-        if not stored:
-            raise KeyError(entry)
-        return stored
+    def _migrate(self) -> None:
+        if self.key not in self._state.migrated:
+            migrate_dictionary(self._state.kvs, self.key, self._key_of)
+            self._state.migrated[self.key] = None
 
     def _all_stored(self) -> list[tuple[Any, str, LWW]]:
-        """Return each entry with its store key and lattice. Among equal entries, the valid one is first."""
+        """Return each entry with its store key and lattice."""
+        self._migrate()
         held = _of_type(self.key, self._state.kvs.get(self.key), SetLattice, "dict")
-        entries = [] if held is None else map(loads, sorted(held.values))
-        places = [(rank, key, entry) for entry in entries for rank, key in enumerate(self._keys_of(entry))]
-        found = self._state.kvs.get_many({key for _, key, _ in places}) if places else {}
-        places.sort(key=lambda place: place[0])
-        return [(entry, key, lattice) for _, key, entry in places if isinstance(lattice := found[key], LWW)]
+        entries: dict[str, Any] = {}
+        for entry in () if held is None else map(loads, sorted(held.values)):
+            entries.setdefault(self._key_of(entry), entry)
+        found = self._state.kvs.get_many(entries) if entries else {}
+        return [(entries[key], key, each) for key in entries if isinstance(each := found[key], LWW)]
 
     def __setitem__(self, entry: Any, value: Any) -> None:
-        self._state.kvs.put_bytes(self._keys_of(entry)[0], dumps(value))
+        self._state.kvs.put_bytes(self._key_of(entry), dumps(value))
         self._state.kvs.put(self.key, SetLattice(frozenset([dumps(entry)])))
 
     def __getitem__(self, entry: Any) -> Any:
-        held = next(iter(self._stored(entry).values()))
+        is_migrated = self.key in self._state.migrated
+        held = self._state.kvs.get(self._key_of(entry))
+        if held is None and not is_migrated:
+            self._migrate()
+            held = self._state.kvs.get(self._key_of(entry))
+        if held is None:
+            raise KeyError(entry)
         return loads(_of_type(self.key, held, LWW, "dict").value)
 
     def __delitem__(self, entry: Any) -> None:
-        for key in reversed(self._stored(entry)):
-            self._state.kvs.remove(key)
+        key = self._key_of(entry)
+        self._migrate()
+        if not self._state.kvs.existing([key]):
+            raise KeyError(entry)
+        self._state.kvs.remove(key)
 
     @property
     def value(self) -> dict[Any, Any]:
         """All entries, as a Python dictionary."""
-        entries = {}
-        for entry, _, lattice in self._all_stored():
-            if entry not in entries:
-                entries[entry] = loads(lattice.value)
-        return entries
+        return {entry: loads(lattice.value) for entry, _, lattice in self._all_stored()}
 
     def clear(self) -> None:
-        for key in {key for _, key, _ in self._all_stored()}:
+        for _, key, _ in self._all_stored():
             self._state.kvs.remove(key)
 
     def __iter__(self) -> Iterator[Any]:

@@ -30,7 +30,7 @@ from ray.runtime_env import RuntimeEnv
 from ray_sched.cluster import ray_nodes
 from ray_sched.cluster.app_environments import AppEnvironment, site_folders
 from ray_sched.cluster.ray_environment import ANY_RAY
-from ray_sched.code.requirements import OF_GROUP, PipLine, local_path, variable_names, without_group_packages
+from ray_sched.code.requirements import OF_GROUP, PipLine, local_path, variable_names
 from ray_sched.config import Config, KindConfig
 from ray_sched.errors import DeployError, InvalidArgumentError
 
@@ -70,7 +70,6 @@ _ERROR_LINES: Final = 25
 
 def with_requirements(kind: KindConfig, requirements: Sequence[str], timeout_s: float) -> KindConfig:
     """Return a kind that also installs these requirements. Raises InvalidArgumentError."""
-    requirements = without_group_packages(requirements)  # version 0.6.0 has stored and sent such lines
     if not requirements:
         return kind
     environment = dict(kind.runtime_env)

@@ -16,7 +16,6 @@ from ray_sched.cluster import ray_nodes
 from ray_sched.cluster.app_environments import AppEnvironment
 from ray_sched.cluster.app_packages import Installation, own_environment, with_requirements
 from ray_sched.cluster.messages import WantedRelease
-from ray_sched.code.requirements import log_group_packages
 from ray_sched.config import Config, KindConfig
 from ray_sched.config.cores import usable_cores
 from ray_sched.core.backoff import Backoff
@@ -124,8 +123,6 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
         return KindState(
             KindConfig(), Scaling(name, 0), 0, 0, f"add executor.kinds.{wanted.kind}", release=wanted
         )
-    if before is None:
-        log_group_packages(wanted.requirements)
     of_kind = config.kinds[wanted.kind]
     try:
         settings = with_requirements(of_kind, wanted.requirements, wanted.timeout_s)

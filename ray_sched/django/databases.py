@@ -67,7 +67,6 @@ def check_test_run(client: Client, function: str) -> None:
         return
     refusal = f"a test must not send {function} to the app {release.app}"
     if not release.HasField("django"):
-        unknown = "it was deployed by version 0.4, so its databases are unknown"
-        raise ImproperlyConfigured(f"{refusal}: {unknown}. {TEST_REMEDY}")
+        raise ImproperlyConfigured(f"{refusal}, whose databases are unknown. {TEST_REMEDY}")
     if difference := django_databases.differences_from_test(release):
         raise ImproperlyConfigured(f"{refusal}, which uses another database ({difference}). {TEST_REMEDY}")

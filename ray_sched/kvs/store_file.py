@@ -58,6 +58,7 @@ FORMATS: Final = (
     CREATE_STAMPS,
     ADD_GENERATIONS,
     CREATE_HISTORY,
+    (),  # Earlier versions cannot read the values: see `scheduler/migrations.py`.
 )
 CHECKED_TABLES: Final = ("parts", "expiries", "stamps")
 """A check reads the whole table. So the store does not check `large` and the tables of jobs at its start."""

@@ -13,9 +13,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
-from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.kvs.lattices import LWW, Causal, Content, Lattice, Priority, SetLattice
-from ray_sched.kvs.timestamps import HIGHEST, timestamp_of
+from ray_sched.kvs.timestamps import timestamp_of
 from ray_sched.kvs.value_parts import LargeLWW
 from ray_sched.kvs.vector_clock import VectorClock
 
@@ -78,9 +77,8 @@ class StoredValue(ABC):
 class Single(StoredValue):
     """A value of which one write wins. Of two with the same timestamp that is the later one, as in Anna.
 
-    Each large value gets a new timestamp, because executors up to 0.6 take that for its version. These
-    timestamps may get ahead of the clock. That is why writes compete with the time of the last write, and not
-    with the stored timestamp.
+    The stored timestamp never decreases, so it may be ahead of the clock. That is why writes compete with the
+    time of the last write, and not with the stored timestamp.
     """
 
     lattice: Lattice | None = None
@@ -109,10 +107,7 @@ class Single(StoredValue):
             self._written_at = own_time if replaces else written.timestamp
             self._is_own_time = self._written_at == own_time
             if isinstance(before, LWW):
-                is_new = (
-                    max(written.size, before.size) >= LARGE_BYTES and written.at(before.timestamp) != before
-                )
-                merged = written.at(max(written.timestamp, min(before.timestamp + is_new, HIGHEST)))
+                merged = written.at(max(written.timestamp, before.timestamp))
         elif before is not None:
             merged = before.merge(written)
         if merged == before:

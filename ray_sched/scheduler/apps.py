@@ -67,6 +67,7 @@ from ray_sched.wire.apps_pb2 import (
 from ray_sched.wire.codec import parse
 
 REMOVED_AT_ONCE: Final = 200
+NO_FILES: Final = "the key-value store does not have the release's files: deploy them again"
 log = logging.getLogger(__name__)
 
 STARTING_PERIOD_S: Final = 0.03
@@ -81,22 +82,19 @@ class ReleaseStore:
     Each release has a list of its files. The list names *pieces* (chunks of files) by their hashes, and
     releases share them. A client *offers* a list, writes the pieces that the store lacks, and then deploys
     the list. A piece is removed when no release and no offer has it.
-
-    Earlier versions stored each release as one ZIP archive, and their clients still send one.
     """
 
     def __init__(self, kvs: KvsClient, table_key: str) -> None:
         self._kvs = kvs
         self.prefix = pieces_prefix(table_key)
 
-    def take_upload(self, request: str, key: str) -> None:
-        """Copy what a client has uploaded for a request to a store key that does not expire."""
+    def take_upload(self, request: str) -> None:
+        """Copy the list that a client has uploaded for a request to a store key that does not expire."""
         uploaded = self._kvs.get_bytes(UPLOADS + request)
         if uploaded is None:
-            raise KvsError("the key-value store does not have the release's files: deploy them again")
-        if key.startswith(LISTS):
-            parse(ReleaseFiles, uploaded)
-        self._kvs.put_bytes(key, uploaded)
+            raise KvsError(NO_FILES)
+        parse(ReleaseFiles, uploaded)
+        self._kvs.put_bytes(LISTS + request, uploaded)
 
     def stored(self, table: ReleaseTable, key: str) -> bytes:
         """Return a byte for each piece of a list: 1 if a release has the piece, and otherwise 0."""
@@ -104,7 +102,7 @@ class ReleaseStore:
         return bytes(piece in known for piece in self._pieces([key]))
 
     def remove(self, keys: list[str], table: ReleaseTable) -> None:
-        """Remove lists and archives, and the pieces that no list of the table has. May be repeated."""
+        """Remove lists, and the pieces that no list of the table has. May be repeated."""
         unused = [*{*self._pieces(keys)}.difference(self._pieces(table.files()))]
         for some in in_slices(unused, REMOVED_AT_ONCE):
             for removal in [self._kvs.remove_future(self.prefix + piece.hex()) for piece in some]:
@@ -114,9 +112,8 @@ class ReleaseStore:
 
     def _pieces(self, keys: Iterable[str]) -> Iterable[bytes]:
         for key in dict.fromkeys(keys):
-            if key.startswith(LISTS):
-                for file in parse(ReleaseFiles, self._kvs.get_bytes(key) or b"").files:
-                    yield from file.pieces
+            for file in parse(ReleaseFiles, self._kvs.get_bytes(key) or b"").files:
+                yield from file.pieces
 
 
 class Apps:
@@ -195,7 +192,7 @@ class Apps:
         with self._lock:
             table = ReleaseTable(self._table.serialized())
             if not table.has_offer(id):
-                self._store.take_upload(id, releases.LISTS + id)
+                self._store.take_upload(id)
             table.offer(id, time.time())
             self._save(table)
             self._kvs.remove_future(releases.UPLOADS + id)
@@ -220,17 +217,17 @@ class Apps:
             if request.action == AppRequest.ROLLBACK:
                 table.roll_back(request, time.time())
             else:
-                self._take_files(request, table.deploy(request, time.time()))
+                self._check_deployment(request, table)
+                table.deploy(request, time.time())
             self._save(table)
-            self._kvs.remove_future(releases.UPLOADS + request.id)
             self._publish()
 
-    def _take_files(self, request: AppRequest, release: AppRelease) -> None:
+    def _check_deployment(self, request: AppRequest, table: ReleaseTable) -> None:
         releases.check_settings(request.settings)
         if request.settings.kind not in self._config.kinds:
             raise InvalidArgumentError(kinds.unknown(request.settings.kind, self._config.kinds))
-        if release.files.startswith(releases.ARCHIVES):
-            self._store.take_upload(request.id, release.files)
+        if not table.has_offer(request.id):
+            raise KvsError(NO_FILES)
 
     def _remove(self, name: str) -> None:
         with self._lock:

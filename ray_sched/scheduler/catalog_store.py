@@ -11,7 +11,6 @@ Write a function or a DAG only within `CatalogVersions.changing`, so that other 
 from __future__ import annotations
 
 import logging
-import re
 import threading
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -59,9 +58,6 @@ FUNCTION_INDEX: Final = "funcs/index-allfuncs"
 FUNCTION_RECORDS: Final = "ray_sched/catalog/functions/"
 DAG_RECORDS: Final = "ray_sched/catalog/dags/"
 DRAINING: Final = "ray_sched/draining/"
-DAG_INDEX: Final = "ray_sched/dags/"
-"""Up to version 0.4, `ray_sched/dags/GROUP/NUMBER` had a `StringSet` with "REPLICAS NAME" for each DAG."""
-INDEX_KEYS: Final = 256
 KEYS_AT_ONCE: Final = 500
 MAX_VERSION: Final = 2**32 - 1
 """Highest value in a vector clock on the wire."""
@@ -76,7 +72,6 @@ class CatalogStore:
         self._max_name_bytes = config.constants.max_name_bytes
         self._max_replicas = config.constants.max_executors
         self._is_causal = config.kvs.consistency == "causal"
-        self._group = config.group_name
         self._name = catalog_name(config)
         self._settings_lock = threading.Lock()
         self.changes = ChangeCounters(config.kvs_host)
@@ -332,7 +327,7 @@ class CatalogStore:
         """Return this group's deleted DAGs that may still have calls."""
         key = DRAINING + self._name
         try:
-            stored = self._kvs.get_bytes(key) or self._kvs.get_bytes(DRAINING + self._group)  # up to 0.4
+            stored = self._kvs.get_bytes(key)
             dags = [parse(cb.Dag, value.body) for value in parse(cb.Arguments, stored or b"").values]
         except (BadMessageError, LatticeMismatchError) as error:
             log.error("key=%s has no valid DAGs: %s", key, error)
@@ -351,31 +346,6 @@ class CatalogStore:
             replicas = cb.Dag(num_replicas=known.pins)
             stored.values.add(body=known.serialized() + replicas.SerializeToString())
         self._kvs.put_bytes(DRAINING + self._name, stored.SerializeToString())
-
-    # --- the index of earlier versions ---
-
-    def read_dag_index(self) -> dict[str, dict[str, int]]:
-        """Return the replicas of the DAGs that an earlier version of this group has created, by store key."""
-        whole = DAG_INDEX + self._group  # up to 0.2, one store key had all entries
-        found = self._kvs.get_many([whole, *(f"{whole}/{place}" for place in range(INDEX_KEYS))])
-        return {key: dict(self._entries(key, each)) for key, each in found.items() if each is not None}
-
-    def remove_dag_index(self, key: str) -> None:
-        self._kvs.remove(key)
-
-    def _entries(self, key: str, lattice: Lattice) -> Iterator[tuple[str, int]]:
-        try:
-            entries = parse(shared_pb2.StringSet, _bytes_in(lattice)).keys
-        except BadMessageError as error:
-            log.error("key=%s has no valid DAG index: create them again (%s)", key, error)
-            return
-        for entry in entries:
-            number, _, name = entry.partition(" ")
-            is_name = 0 < len(name) <= self._max_name_bytes
-            if re.fullmatch("[0-9]{1,9}", number) and int(number) <= self._max_replicas and is_name:
-                yield name, int(number)
-            else:
-                log.warning("key=%s has an entry that names no DAG, or too many replicas", key)
 
 
 def _bytes_in(lattice: Lattice) -> bytes:

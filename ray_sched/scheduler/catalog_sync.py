@@ -55,7 +55,6 @@ class CatalogSync:
     def load(self) -> None:
         """Read all functions and DAGs, and those that drain. The versions must have been read once."""
         self._functions.load()
-        self._dags.migrate()
         self._read_changes()
         self._dags.follow_owners()
         self._dags.load_draining()

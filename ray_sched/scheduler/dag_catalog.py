@@ -210,18 +210,6 @@ class DagCatalog:
 
     # --- read from the store ---
 
-    def migrate(self) -> None:
-        """Give records and versions to the DAGs that an earlier version of this group has created."""
-        for key, replicas in self._store.read_dag_index().items():
-            records = self._store.dag_records([*replicas])
-            for name, dag in self._store.load_dags([*replicas]).items():
-                record = records.get(name, DagRecord())
-                known = KnownDag(dag, record.generation, record.owner or self._catalog.name, replicas[name])
-                with self._versions.changing(Item(DAG, name)):
-                    self._store.store_record(known)
-                self._versions.mark_outdated([Item(DAG, name)])
-            self._store.remove_dag_index(key)
-
     def load_draining(self) -> None:
         self._functions.read_traits({name for known in self.draining.load() for name in known.functions})
 

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import gettext
 import hashlib
+import io
+import json
 import logging
 import os
 import shutil
 import sqlite3
-import uuid
+import zipfile
 from contextlib import closing
 from pathlib import Path
 
 import django
 import pytest
 
+import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.client.uploads.release_upload import ReleaseUpload
-from ray_sched.code import release_files, sources
+from ray_sched.code import release_files
 from ray_sched.code.project import project_of
 from ray_sched.core.catalog import releases
 from ray_sched.errors import DeployError
+from ray_sched.scheduler import migrations
 from ray_sched.wire.apps_pb2 import AppReleases, AppRequest, ReleaseFiles, ReleaseSettings
 from tests.apps.shop import Project, RunningGroup
 from tests.apps.trees import EXTENSION, Tree
@@ -215,20 +219,35 @@ def test_an_upload_takes_files_that_keep_changing_and_leaves_nothing_after_an_er
     eventually(lambda: not client.kvs.existing([*keys_of(files), releases.LISTS + id]), "the files are gone")
 
 
-def test_the_archive_of_an_earlier_version_runs_and_can_be_returned_to(
-    tmp_path: Path, client: Client
+def test_a_migrated_archive_runs_its_own_code_in_the_folder_of_its_project(
+    tmp_path: Path, client: Client, group: RunningGroup
 ) -> None:
-    source = "import ray_sched\n@ray_sched.function\ndef version(): return {}"
-    (file := tmp_path / "early.py").write_text(source.format(1))
-    manifest = sources.Manifest(str(tmp_path), {"early": str(tmp_path)}, [], "3.10")
+    """So it finds the project's database, although the code in that folder has changed."""
+    project, library = tmp_path / "project", tmp_path / "library"
+    source = """
+import ray_sched, tools
+@ray_sched.function
+def version(): return {}, tools.VERSION, open("orders").read(), __file__
+"""
+    project.mkdir()
+    library.mkdir()
+    Project(project, group.host).write({"early.py": source.format(2), "orders": "17"})
+    Project(library, group.host).write({"tools.py": "VERSION = 2"})
+    manifest = {"folder": str(project), "origins": {"early": str(project), "tools": str(library)}}
+    with zipfile.ZipFile(buffer := io.BytesIO(), "w") as archive:
+        archive.writestr("manifest.json", json.dumps({**manifest, "path": [], "python": "3.10"}))
+        archive.writestr("early.py", source.format(1))
+        archive.writestr("tools.py", "VERSION = 1")
+    key = migrations.ARCHIVES + "0" * 32
+    client.kvs.put_bytes(key, buffer.getvalue())
     settings = ReleaseSettings(modules=["early"], kind="cpu", min_executors=1, timeout_s=PATIENCE_S)
-    request = AppRequest(action=AppRequest.DEPLOY, name="early", id=uuid.uuid4().hex, settings=settings)
-    client.kvs.put_bytes(releases.UPLOADS + request.id, sources.pack(manifest, {"early.py": file}).archive)
-    file.write_text(source.format(2))
-    client._release_of(request)
-    version = client.function("early.version")
-    assert version().result() == 1
-    client.deploy("early", folder=tmp_path)
-    assert version().result() == 2
-    client.rollback("early")
-    assert version().result() == 1
+    eventually(lambda: all(release.state != "draining" for release in client.apps()))
+    table = AppReleases()
+    table.releases.add(app="early", number=1, state=releases.RETIRED, settings=settings, files=key)
+    client.kvs.put_bytes(releases.table_key("embedded", ""), table.SerializeToString())
+    client.kvs.remove(migrations.MIGRATED + group.host)
+    group.down()
+    group.up()
+    with ray_sched.connect(group.host, timeout_s=PATIENCE_S) as restarted:
+        restarted.rollback("early", to=1)
+        assert restarted.function("early.version")().result() == (1, 1, "17", str(project / "early.py"))

@@ -42,7 +42,7 @@ def test_requirements_extend_those_of_the_kind_within_our_bounds(given: dict[str
     assert f"ray-sched=={ray_sched.__version__}" in packages
     assert any(each.startswith("pydantic") for each in packages)
     assert (environment["env_vars"], environment["config"]) == ({"N": "1"}, {"setup_timeout_seconds": 9001})
-    assert with_requirements(kind, [], 1) is with_requirements(kind, ["ray==1", "ray_sched==0.1"], 1) is kind
+    assert with_requirements(kind, [], 1) is kind
 
 
 @pytest.mark.parametrize(("other", "is_allowed"), [("b @ git+https://host/b@1", True), ("b==1", False)])

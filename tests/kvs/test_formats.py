@@ -1,7 +1,7 @@
 """Stores that earlier versions have written.
 
 `format_1.db` is what the version of commit 7a6cfed left behind. Each later format gets a file, too, with the
-same content: `python -m tests.kvs.write_example tests/kvs/format_6.db`.
+same content: `python -m tests.kvs.write_example tests/kvs/format_7.db`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice, MultiCausal, OrderedSetLattice, Priority
 from ray_sched.kvs.store import Store
 from ray_sched.scheduler.catalog_store import CatalogStore
+from ray_sched.scheduler.catalog_versions import CatalogVersions
+from ray_sched.scheduler.migrations import migrate
 from ray_sched.serialization.values import loads
 from tests.kvs.store_files import FILES
 
@@ -64,11 +66,12 @@ def test_everything_is_there(path: Path, ip: str, stack: ExitStack) -> None:
     assert isinstance(causal, MultiCausal) and causal.vector_clock == {"a": 1, "b": 1}
     assert (causal.values, causal.dependencies) == ({b"one", b"two"}, {"other": {"a": 2}})
 
-    catalog = CatalogStore(Config().replace(host=GROUP), kvs)
+    config = Config().replace(host=GROUP)
+    catalog = CatalogStore(config, kvs)
     assert sorted(catalog.functions()) == ["report", "square"]
     assert kvs.get_bytes("funcs/square") == b"code of square"
-    records = [{name: each.replicas} for name, each in catalog.dag_records(["pipeline"]).items()]
-    assert [*catalog.read_dag_index().values(), *records] == [{"pipeline": 2}]
+    migrate(config, kvs, catalog, CatalogVersions(kvs, GROUP))
+    assert catalog.dag_records(["pipeline"])["pipeline"].replicas == 2
     (dag,) = catalog.load_dags(["pipeline"]).values()
     assert [function.name for function in dag.functions] == ["square", "report"]
     assert kvs.get_bytes("funcs/module.f~0123456789ab") == b"generated"

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from decimal import Decimal
 from fractions import Fraction
+from http import HTTPStatus
 from typing import Any
 
 import numpy as np
 import pytest
 
+from ray_sched.client.dictionary_migration import MIGRATED
 from ray_sched.client.state import GENERATION, Counter, SharedDict, SharedSet, State
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.client import KvsClient
@@ -72,13 +74,51 @@ def test_different_keys_stay_apart(client: KvsClient) -> None:
         entries[[1]] = 1
 
 
-@pytest.mark.parametrize("key", [1.0, True, np.str_("a"), (1.0, "a")], ids=repr)
-def test_an_entry_of_version_0_2_is_read_replaced_and_deleted(client: KvsClient, key: Any) -> None:
-    client.put_bytes(f"dict/{key!r}", dumps("old"))
+def write_as_version_0_2(client: KvsClient, key: Any, value: str) -> None:
+    client.put_bytes(f"dict/{key!r}", dumps(value))
     client.put("dict", SetLattice(frozenset([dumps(key)])))
+
+
+OLD_KEYS = [(1.0, 1), (True, 1.0), (np.str_("a"), "a"), ((1.0, "a"), (1, "a")), (HTTPStatus.OK, 200)]
+
+
+@pytest.mark.parametrize(("key", "equal"), OLD_KEYS, ids=repr)
+@pytest.mark.parametrize("first_use", ["get", "list", "replace", "delete", "replace and delete"])
+def test_an_entry_of_version_0_2_is_migrated(client: KvsClient, key: Any, equal: Any, first_use: str) -> None:
+    write_as_version_0_2(client, key, "old")
+    write_as_version_0_2(client, 7.0, "other")
+    entries, expected = SharedDict(state_of(client), "dict"), {key: "old", 7: "other"}
+    if first_use == "get":
+        assert entries[equal] == "old"
+    if "replace" in first_use:
+        entries[equal] = expected[equal] = "new"
+    if "delete" in first_use:
+        del entries[equal], expected[equal]
+    assert entries.value == SharedDict(state_of(client), "dict").value == expected
+    assert client.existing([f"dict/{key!r}", "dict/7.0"]) == []
+
+
+def test_a_migration_does_not_bring_back_what_another_program_deletes_meanwhile(
+    client: KvsClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_as_version_0_2(client, 1.0, "old")
+    get_many = client.get_many
+
+    def read_and_be_overtaken(keys: Any) -> Any:
+        found = get_many(keys)
+        if "dict/1.0" in found:
+            monkeypatch.undo()
+            del SharedDict(state_of(client), "dict")[1]
+        return found
+
+    monkeypatch.setattr(client, "get_many", read_and_be_overtaken)
+    assert SharedDict(state_of(client), "dict").value == {}
+
+
+def test_a_deleted_dictionary_leaves_no_key(client: KvsClient) -> None:
     entries = SharedDict(state_of(client), "dict")
-    assert (entries[key], entries.value) == ("old", {key: "old"})
-    entries[key] = "new"
-    assert (entries[key], entries.value) == ("new", {key: "new"})
-    del entries[key]
+    entries["a"] = 1
+    assert entries.value == {"a": 1}
+    state_of(client).delete("dict")
     assert entries.value == {}
+    assert client.existing(["dict", "dict/'a'", "dict" + MIGRATED]) == []

@@ -100,7 +100,7 @@ def test_a_dictionary(old: Opened) -> None:
     entries = {"apples": "apples", 7: "7", 2: "2.0", 1: "True", 0.5: "0.5", (3, "x"): "(3.0, 'x')"}
     entries |= {9: "9.0", "figs": "figs"}
     assert cart.value == entries
-    assert (cart[2], cart[1.0], cart[3.0, "x"], cart[np.float64(9)]) == ("2.0", "True", "(3.0, 'x')", "9.0")
+    assert (cart[2], cart[1.0], cart[3.0, "x"], cart[9]) == ("2.0", "True", "(3.0, 'x')", "9.0")
     cart[2] = "new"
     del cart[1]
     assert cart[2.0] == "new" and True not in cart and 4 not in cart

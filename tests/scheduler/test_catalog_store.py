@@ -14,9 +14,8 @@ from ray_sched.kvs.lattices import SetLattice, SingleCausal
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.value_parts import PART_BYTES
-from ray_sched.scheduler.catalog_store import DAG_INDEX, CatalogStore
+from ray_sched.scheduler.catalog_store import CatalogStore
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import shared_pb2
 from ray_sched.wire.internal_pb2 import DagRecord, FunctionRecord
 from tests.addresses import module_address
 from tests.dags import dag
@@ -111,15 +110,6 @@ def test_only_what_has_changed_is_read_again(
     assert store.changed_dags(dags) == ["b", "c"]
     assert store.erased(["a", "b", "never there"]) == {"b"}
     assert sorted(store.functions()) == ["f", "g"]
-
-
-def test_the_indexes_of_earlier_versions_are_read(kvs: KvsClient, store: CatalogStore) -> None:
-    key = DAG_INDEX + CONFIG.group_name
-    kvs.put_bytes(key, shared_pb2.StringSet(keys=["2 a", "1 with space", "no number"]).SerializeToString())
-    kvs.put_bytes(f"{key}/7", shared_pb2.StringSet(keys=["0 b"]).SerializeToString())
-    kvs.put_bytes(f"{key}/8", b"\xff\xff")
-    assert store.read_dag_index() == {key: {"a": 2, "with space": 1}, f"{key}/7": {"b": 0}, f"{key}/8": {}}
-    assert CatalogStore(CONFIG.replace(host="127.0.8.12"), kvs).read_dag_index() == {}, "another group"
 
 
 def test_a_key_that_holds_another_lattice_is_neither_overwritten_nor_erased(

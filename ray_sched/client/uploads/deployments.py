@@ -255,9 +255,7 @@ class Deployments(Jobs):
         log.info("Databases, installed packages and files outside of the release stay as they are.")
 
     def _files_at(self, key: str) -> ReleaseFiles:
-        """Return the list of a release's files; an empty one if an earlier version has made the release."""
-        stored = self._kvs.get_bytes(key) if key.startswith(releases.LISTS) else None
-        return parse(ReleaseFiles, stored or b"")
+        return parse(ReleaseFiles, self._kvs.get_bytes(key) or b"")
 
     def _release_of(self, request: AppRequest) -> Release:
         """Send a request that makes a release, and wait until that serves."""

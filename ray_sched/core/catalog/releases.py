@@ -38,10 +38,8 @@ from ray_sched.wire.codec import parse
 
 LISTS: Final = "ray_sched/releases/lists/"
 """The prefix of the store keys of `ReleaseFiles`."""
-ARCHIVES: Final = "ray_sched/releases/files/"
-"""The prefix of the store keys of ZIP archives, which clients of earlier versions deploy."""
 UPLOADS: Final = "ray_sched/releases/upload/"
-"""The prefix of the store keys of the list or archive that a client writes for a request. They expire."""
+"""The prefix of the store keys of the list that a client writes for a request. They expire."""
 OFFER_S: Final = 600.0
 """How long an offer lasts. A client repeats it while it uploads."""
 REMOVED: Final = "ray_sched/removed/"
@@ -246,9 +244,9 @@ class ReleaseTable:
     # --- requests ---
 
     def deploy(self, request: AppRequest, now: float) -> AppRelease:
-        """Add a release that starts, with the files of the request's offer or archive. `now` is Unix time."""
+        """Add a release that starts, with the files of the request's offer. `now` is Unix time."""
         app, serving = request.name, self.serving(request.name)
-        files = (LISTS if self.has_offer(request.id) else ARCHIVES) + request.id
+        files = LISTS + request.id
         self.offers.pop(files, None)
         release = AppRelease(
             app=app,

@@ -27,7 +27,6 @@ from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.releases import (
-    ARCHIVES,
     DRAINING,
     SERVING,
     STARTING,
@@ -44,7 +43,6 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import PACKAGE_FOLDER
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseFiles, ReleaseSettings
 from ray_sched.wire.calls_pb2 import CallOptions
 from ray_sched.wire.codec import parse
@@ -99,7 +97,7 @@ class LoadedRelease:
         with unlocked:
             self.may_load.wait()
         try:
-            self._enter(kvs, programs, unlocked)
+            self._enter(kvs, unlocked)
             with unlocked:
                 declared = self._import()
                 _set_up([each.function for each in declared.values()])
@@ -123,9 +121,7 @@ class LoadedRelease:
         if self._copy is not None and not self.needs_recycling:
             self._copy.leave()
 
-    def _enter(
-        self, kvs: KvsClient, programs: LoadedPrograms, unlocked: AbstractContextManager[object]
-    ) -> None:
+    def _enter(self, kvs: KvsClient, unlocked: AbstractContextManager[object]) -> None:
         from ray_sched.executor.code.release_copy import ReleaseCopy
 
         table = ReleaseTable(kvs.get_bytes(self._table_key))
@@ -136,10 +132,6 @@ class LoadedRelease:
         self._settings = release.settings
         self._is_first = release.state == STARTING
         variables.set_on_executor = None
-        if release.files.startswith(ARCHIVES):  # an earlier version has packed it like a program
-            programs.enter(programs.of(cb.Value(sources=stored), self.kind), {})
-            self._set_variables()
-            return
         fetch = functools.partial(_fetch, kvs, pieces_prefix(self._table_key))
         files = parse(ReleaseFiles, stored)
         if self._settings.requirements:  # the packages of the deploying program would hide the release's
