@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from ray_sched.client.jobs import limit_message
 from ray_sched.client.options import DECLARED, Options
 from ray_sched.client.request_builders import check_replicas
 from ray_sched.errors import HttpError, InvalidArgumentError, Retry
@@ -41,8 +42,9 @@ def test_other_values_are_no_numbers(other: Any) -> None:
 
 def test_other_parts_of_the_api_take_them() -> None:
     numbers = [
+        limit_message("limit", np.int64(2), None).concurrency,
         check_replicas("dag", np.int64(2)),
         Retry(after_s=np.int64(2)).after_s,
         HttpError(np.int64(404)).status,
     ]
-    assert repr(numbers) == "[2, 2, 404]"
+    assert repr(numbers) == "[2, 2, 2, 404]"

@@ -25,6 +25,7 @@ from ray_sched.client.transport.replies import body_in
 from ray_sched.client.values.arguments import parse_given, store_large_values
 from ray_sched.core.slices import in_slices
 from ray_sched.errors import InvalidArgumentError, RefusedError
+from ray_sched.plain_numbers import plain_number
 from ray_sched.runtime import nesting
 from ray_sched.runtime.current_call import Progress, progress_in
 from ray_sched.runtime.remote_errors import title
@@ -562,6 +563,7 @@ def limit_message(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
     """Return the message that sets a limit. Raises InvalidArgumentError."""
     if concurrency is None and rate is None:
         raise InvalidArgumentError(f"limit {name!r} requires concurrency, rate, or both")
+    concurrency = plain_number(concurrency)
     if concurrency is not None and (type(concurrency) is not int or not 0 < concurrency < 2**31):
         raise InvalidArgumentError(f"concurrency must be an integer >= 1, got {concurrency!r}")
     if rate is None:

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import Supply
 from ray_sched.core.calls import states as events
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.programs import dag_call_of, program_of
 from ray_sched.core.calls.queue import CallQueue, DeferredQueue
 from ray_sched.core.calls.states import (
@@ -56,6 +56,10 @@ SAME_TIME_S: Final = 0.01
 """Times that differ by less count as equal. A time changes a little on its way to the disk and back."""
 WAITING, RUNNING, HANDED_OVER = "waiting", "running", "handed over"
 _ENDS: Final[dict[int, str]] = {pb.Outcome.DONE: "done", pb.Outcome.CANCELLED: "cancelled"}
+_STORE: Final = (
+    "the store, which is busy, unreachable or full (if it is full, delete keys, free disk space, or raise "
+    "kvs.max_bytes)"
+)
 _BEGINS: Final = (events.SEND, events.HAND_OVER, events.EXPAND)
 _EVENTS: Final = {
     events.RETURN: "it is requeued",
@@ -260,7 +264,7 @@ def one_call(owner: CallOwner, name: str, now: float) -> CallReport | None:
 
 def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> CallReport:
     offset, steps = time.time() - now, owner.dag_runs.steps_of(call) or steps
-    state, error = _state_and_error(owner, call)
+    state, error = (RUNNING, "") if owner.results.waits_for_store(call) else _state_and_error(owner, call)
     begins = [at for each in steps for at in _begins(each)]
     if call.failures or (state != WAITING and not begins):
         begins += _begins(call)
@@ -299,6 +303,8 @@ def _state_and_error(owner: CallOwner, call: Call) -> tuple[str, str]:
 
 def _waits_for(owner: CallOwner, call: Call, now: float) -> str:
     """Return what a call waits for, unless that is an executor or a time."""
+    if owner.results.waits_for_store(call):
+        return _STORE
     if isinstance(call.state, NeedsRules):
         return owner.rules.waits_for(call, now)
     if not isinstance(call.state, NeedsInputs):
@@ -543,7 +549,7 @@ def _why_delayed(owner: CallOwner, call: Call, until: float, now: float) -> str:
 
 def _why_kept(owner: CallOwner, call: Call) -> str:
     """Return where the large result of an ended call is, and who needs the call."""
-    facts = []
+    facts = [f"its result waits for {_STORE}"] if Holder.WRITE in call.holders else []
     if (blob := owner.blobs.of.get(call)) is not None:
         places = ", ".join([*blob.machines, "the store"] if blob.key else blob.machines)
         facts.append(f"its result of {blob.size} bytes is " + (f"at {places}" if places else "lost"))

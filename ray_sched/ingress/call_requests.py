@@ -18,7 +18,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header, header_of
 from ray_sched.core.calls.option_rules import needs_primary
 from ray_sched.core.calls.programs import Programs, is_program
-from ray_sched.core.calls.states import Delayed, Ended
+from ray_sched.core.calls.states import SENT, Delayed, Ended
 from ray_sched.core.cloudburst.cloudburst_messages import CloudburstCall, split
 from ray_sched.core.jobs.input_aliases import NamedInputs
 from ray_sched.core.lifecycle.admission import Refusals
@@ -326,6 +326,8 @@ class CallRequests:
                 if lookup.caller:
                     call = owner.alone(call, name, now)
                     owner.results.watch(call, (lookup.caller, lookup.reply_to), name, now, lookup.resumes)
+                    if call.has_ended and owner.results.is_watched(call):  # its result waits for the store
+                        states[name] = SENT
         if lookup.depth:  # the journal must have the new depths before the reply
             owner.release_due(now)
         return pb.CallStates(states=states, work=work, items=items).SerializeToString()

@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import detached, is_program
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.executors.executor import Address
@@ -373,7 +374,8 @@ class JobHandler:
             if error is not None:
                 raise error
             failed = self.file.by_ids([id for id in ids if check_job(now, id)])
-            keys = [header_of(row.header).key_of(row.id) for row in failed]
+            keys = [ONCE + row.id for row in failed]
+            keys += filter(None, (header_of(row.header).to.key for row in failed))
             self._outside.remove_results(keys, self._refusing(peer, run_again))
 
         def run_again(now: float) -> None:

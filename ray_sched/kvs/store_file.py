@@ -25,6 +25,7 @@ from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.history_table import CREATE_HISTORY
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
+from ray_sched.kvs.result_migration import give_jobs_own_results
 from ray_sched.kvs.sqlite_connections import (
     ADD_GENERATIONS,
     CREATE_STAMPS,
@@ -58,8 +59,9 @@ FORMATS: Final = (
     CREATE_STAMPS,
     ADD_GENERATIONS,
     CREATE_HISTORY,
-    (),  # Earlier versions cannot read the values: see `scheduler/migrations.py`.
+    (give_jobs_own_results,),  # The values have changed, too: see `scheduler/migrations.py`.
 )
+"""The steps of each format: SQL statements, or functions that take the connection."""
 CHECKED_TABLES: Final = ("parts", "expiries", "stamps")
 """A check reads the whole table. So the store does not check `large` and the tables of jobs at its start."""
 PAGE_BYTES: Final = 4096
@@ -223,7 +225,10 @@ def _upgrade(path: str, connection: sqlite3.Connection) -> None:
         _quick_check(connection, "1")
     for step in steps:
         for statement in step:
-            connection.execute(statement)
+            if callable(statement):
+                statement(connection)
+            else:
+                connection.execute(statement)
     connection.execute(f"PRAGMA application_id={APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version={len(FORMATS)}")
 

@@ -434,10 +434,10 @@ class Simulation:
             if not work.is_lost:
                 check_answer(work, values[key])
         for id, work in rules.works.items():
-            if work.is_overwritten:
+            if work.is_overwritten and not work.is_retried:
                 require(values[work.result_key] == OVERWRITTEN, "a result is not stored again later", work)
-            elif id in rules.ended and not work.was_handed_over:
-                key = work.result_key or (ONCE + id if work.is_kept else "")
+            if id in rules.ended and not work.was_handed_over:
+                key = ONCE + id if work.is_kept else "" if work.is_overwritten else work.result_key
                 row = self._row_of(id)
                 if row and row.answer and row.state == SUCCEEDED and row.answer != NOT_IN_STORE:
                     check_answer(work, row.answer)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import marshal
 import zlib
+from collections.abc import Sequence
 from typing import Any, Final
 
 from ray_sched.core.calls.destination import Destination
@@ -230,15 +231,15 @@ class Executor(_AnyExecutor):
             for name in orders.keep:
                 self._keeping += 1
                 self.after(self.world.rng.choice([0.001, 0.3]), self._keep, name)
-            for write in orders.writes:
+            if orders.writes:
                 self._keeping += 1
-                self.after(self.world.rng.choice([0.001, 0.3]), self._write, write)
+                self.after(self.world.rng.choice([0.001, 0.3]), self._write, orders.writes)
             if orders.writes and self.world.pipelines is not None:
                 self.world.pipelines.on_write(self.machine)
 
-    def _write(self, order: pb.BlobWrite) -> None:
+    def _write(self, orders: Sequence[pb.BlobWrite]) -> None:
         self._keeping -= 1
-        if (kept := self.machine.write(order, self, self._written)) is not None:
+        if (kept := self.machine.write(orders, self, self._written)) is not None:
             self._status(kept=[kept])
 
     def _keep(self, name: str) -> None:
@@ -421,7 +422,7 @@ class Executor(_AnyExecutor):
             self._end(request, cb.Arguments(values=[result]).SerializeToString())
         elif work.is_large and _may_be_blob(request):
             name, content = blob_name("ingress", self.session, request.number), result.SerializeToString()
-            result_key = header.to.key if header.has_own_result else ""
+            result_key = header.to.key if header.has_own_result and not header.is_kept else ""
             outcome = pb.Outcome(value=self.machine.add(name, content, work.makers, self.origin, result_key))
             if not header.is_for_caller or work.run_s >= 1:
                 outcome.stored = self.machine.add_copy(name, content)

@@ -217,6 +217,5 @@ class Jobs:
         if world.rng.random() < 0.5:
             self.restart_group()
         for work in dict.fromkeys(kept.values()):
-            if not work.result_key:
-                self.operator.after(0.0, self.operator.find, work)
+            self.operator.after(0.0, self.operator.find, work)
         world.run(world.now + 0.1)

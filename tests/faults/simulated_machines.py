@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from ray_sched.blobs.reader import Ref, at_result_key, digest_of
@@ -56,16 +57,16 @@ class Machine:
         self.folder[name + COPY] = content
         return answer_forms.of_blob(cb.BlobRef(name=name + COPY, size=100_000, machines=[self.ip]))
 
-    def write(self, order: pb.BlobWrite, writer: Process, written: set[str]) -> pb.KeptBlob | None:
+    def write(self, orders: Sequence[pb.BlobWrite], writer: Process, written: set[str]) -> pb.KeptBlob | None:
         """As `MachineBlobs._write`. `written` has the names that this process has written."""
-        world, name = self._world, order.blob.name
+        world, name = self._world, orders[0].blob.name
         if name not in written:
             if name not in self.folder:
                 return pb.KeptBlob(name=name, is_missing=True)
             if world.now < max(world.store.down_until, writer.cut_until):
                 return None
             world.seen["a machine stores a large result"] += 1
-            if REVOKED + name not in world.store.values:
+            for order in orders if REVOKED + name not in world.store.values else ():
                 world.store.put(order.key, self.folder[name])
             written.add(name)
         return pb.KeptBlob(name=name)

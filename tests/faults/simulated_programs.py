@@ -176,7 +176,7 @@ class Future:
         is_final = not (may_be_gone or work.has_several_sinks)  # later sinks write to the key, too
         if work.result_key and self._is_own and is_final:
             require(world.store.values.get(work.result_key) == result, "a result is stored first", work)
-            work.is_overwritten = is_due and not work.options.detached
+            work.is_overwritten = is_due
             world.store.put(work.result_key, OVERWRITTEN if work.is_overwritten else result)
 
     def set_exception(self, error: BaseException) -> None:

@@ -28,6 +28,7 @@ from ray_sched.errors import (
     NotRunningError,
     TimedOutError,
 )
+from ray_sched.plain_numbers import plain_number
 from ray_sched.sleeping import sleep
 from ray_sched.wire import kinds
 from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, ReleaseFiles, ReleaseSettings
@@ -362,6 +363,7 @@ def _functions_of(app: str, found: Iterable[AppRelease]) -> set[str]:
 
 def _limit(what: str, value: int | None) -> int:
     """Return a positive number, or 0 for None. Raises InvalidArgumentError."""
+    value = plain_number(value)
     if value is not None and (type(value) is not int or not 0 < value < 2**63):
         raise InvalidArgumentError(f"{what} must be an integer >= 1, got {value!r}")
     return value or 0

@@ -238,8 +238,12 @@ class Header:
         return self.name, self.is_dag, bool(self.options.time_limit_ms), self.depth
 
     def key_of(self, call_id: str) -> str:
-        """Return the store key for a call's result."""
-        return self.to.key or (ONCE + call_id if self.is_kept else call_id)
+        """Return the store key at which the caller expects a call's result."""
+        return self.to.key or self.place_of(call_id)
+
+    def place_of(self, call_id: str) -> str:
+        """Return the store key that retains a call's result. A kept call has its own, which nobody shares."""
+        return ONCE + call_id if self.is_kept else self.to.key or call_id
 
     def parse_arguments(self, arguments: bytes) -> list[cb.Arguments]:
         """Return the arguments of a call's functions. Raises BadMessageError."""

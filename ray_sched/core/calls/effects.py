@@ -9,6 +9,7 @@ from typing import NamedTuple
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.executors.executor import Address, Executor
+from ray_sched.wire.answer_forms import is_result
 
 Sends = list[tuple[Executor, str, bytes]]
 """Messages of the Cloudburst protocol: the executor, the name of its port in `Layout`, and the bytes."""
@@ -29,6 +30,20 @@ class Write(NamedTuple):
     """What the caller of a pending call gets after this write: see `Results.deliver_sink`."""
     yields: bool = False
     """True for an error value that never overwrites a result, and that a later result overwrites."""
+    own_key: str = ""
+    """If set, the store key at which a kept call also retains its result, besides the result key `key`."""
+
+    def parts(self) -> tuple[Write, ...]:
+        """Return a write for each store key. The result key is last, so whoever sees it can read both."""
+        if not self.own_key:
+            return (self,)
+        assert self.call is not None
+        result = self.call.result
+        own = self._replace(key=self.own_key, expires=True)
+        # Of several sinks, the result key gets the last, and the call keeps the first.
+        if is_result(result.answer) and not self.lattice_type:
+            own = own._replace(content=result.answer)
+        return own, self
 
     def ttl_s(self, usual_s: int) -> int:
         """Return for how many seconds the store keeps the value; 0 is for ever."""

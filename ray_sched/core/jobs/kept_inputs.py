@@ -96,7 +96,7 @@ class KeptInputs:
 
     def _copy(self, job: Call, source: Call, now: float) -> None:
         """Begin the copy of a large input, if that is due."""
-        if (blob := self._owner.blobs.of.get(source)) is None or blob.is_stored:
+        if (blob := self._owner.blobs.of.get(source)) is None or blob.is_cached:
             return
         has_failed = job.has_ended and job.outcome not in (pb.Outcome.DONE, pb.Outcome.CANCELLED)
         is_due = has_failed or (not job.has_ended and self._owner.mode.is_durable)

@@ -452,7 +452,7 @@ class Ledger:
         if row.ended_at:
             call.marks = (RECALLED,)
             ended = Ended(_KINDS.get(row.state, pb.Outcome.FAILED), row.error)
-            result = Result(row.answer or answer_forms.stored_at(header.key_of(row.id)))
+            result = Result(row.answer or answer_forms.stored_at(header.place_of(row.id)))
             self._table.load_ended(call, failures_of(row), ended, result, row.ended_at - offset, now)
         else:
             call.notes = notes_of(row, failures_of(row))

@@ -108,15 +108,13 @@ TRANSITIONS: Final = {
 
 
 class Blob:
-    __slots__ = ("call", "digest", "is_stored", "machines", "name", "result_key", "size", "state")
+    __slots__ = ("call", "digest", "machines", "name", "result_key", "size", "state")
 
     def __init__(self, call: Call, ref: cb.BlobRef) -> None:
         self.call, self.name, self.size = call, ref.name, ref.size
         self.state: BlobState = Uploaded(ref.key) if ref.key else Local()
         self.machines: dict[str, None] = {}
         """The machines that have the blob, or that were sent a call for which they fetch it."""
-        self.is_stored = False
-        """True if the call's answer has become a store key, which readers get once the blob is gone."""
         self.digest = ref.digest
         self.result_key = ref.result_key
         """The call's result key, until a reader has missed the result there."""
@@ -157,5 +155,4 @@ class Blob:
 
     @property
     def is_lost(self) -> bool:
-        is_at_result_key = self.result_key and not self.is_stored  # else the call's answer names that key
-        return not (self.machines or self.key or is_at_result_key)
+        return not (self.machines or self.key or self.result_key)

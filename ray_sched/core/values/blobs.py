@@ -10,8 +10,9 @@ made again.
 
 A result that is kept has a second blob, its *copy*, in the form that all programs read from the store. The
 copy's only holder is a `Write`, which its machine carries out. From then on the store is the result's place,
-and the blob is only a cache. Not so with a result key, which another call may overwrite: that key is only the
-last place at which the blob's holders look (`blobs/reader.py`). After that write, it is not made again.
+and the blob is only a cache. Not so if the store has it only at a result key, which another call may
+overwrite: that key is only the last place at which the blob's holders look (`blobs/reader.py`). After that
+write, it is not made again.
 
 Only the first machine and the store are in the journal. Executors list their machines' blobs now and then,
 which repairs lost messages and shows a restarted Ingress where the copies are.
@@ -321,8 +322,8 @@ class Blobs:
         for ip in ref.machines:
             self.copy_to(copy, ip, now)
         self._transition(copy, WRITE, Writing(Order(), write, ref.key))
-        if copy.size > self._store_bytes:
-            self._end_write(copy, f"its {copy.size} bytes exceed the whole store: raise kvs.max_bytes")
+        if (size := copy.size * len(write.parts())) > self._store_bytes:
+            self._end_write(copy, f"its {size} bytes exceed the whole store: raise kvs.max_bytes")
         else:
             self._ask(copy, now)
 
@@ -335,9 +336,7 @@ class Blobs:
         """Note that a call's answer is now a store key. Its blob stays for `LINGER_S`."""
         if (blob := self.of.get(call)) is None:
             return
-        blob.is_stored = True
-        if not call.header.has_own_result:
-            self._transition(blob, CACHE, Cached(blob.key, blob.may_be_in_store))
+        self._transition(blob, CACHE, Cached(blob.key, blob.may_be_in_store))
         self._lingering.append((now + LINGER_S, blob))
         if blob.is_lost:
             self.remove(call)
@@ -383,11 +382,10 @@ class Blobs:
 
         `key` is the store key that the reader tried, if any.
         """
-        is_missing = bool(key) and key == blob.key
-        if blob.is_cached or (blob.is_stored and is_missing):
+        if blob.is_cached:
             self.remove(blob.call)
             return
-        if is_missing:
+        if key and key == blob.key:
             self._transition(blob, MISS, UploadFailed())
         self.keep(blob, now)
 
@@ -415,10 +413,16 @@ class Blobs:
         if not isinstance(blob.state, Writing):
             self._order(order.executor, pb.BlobOrders(keep=[blob.name]))
             return
-        write, ref = blob.state.write, blob.ref()
-        ttl_s = write.ttl_s(self._result_ttl_s)
-        message = pb.BlobWrite(blob=ref, key=write.key, lattice_type=write.lattice_type, ttl_s=ttl_s)
-        self._order(order.executor, pb.BlobOrders(writes=[message]))
+        writes = [
+            pb.BlobWrite(
+                blob=blob.ref(),
+                key=each.key,
+                lattice_type=each.lattice_type,
+                ttl_s=each.ttl_s(self._result_ttl_s),
+            )
+            for each in blob.state.write.parts()
+        ]
+        self._order(order.executor, pb.BlobOrders(writes=writes))
 
     def _on_kept(self, ip: str, kept: pb.KeptBlob, now: float) -> None:
         blob = self._by_name.get(kept.name)
@@ -447,7 +451,7 @@ class Blobs:
         record.
         """
         call = blob.call
-        if call.has_ended and Holder.WRITE not in call.holders and not blob.is_stored:
+        if call.has_ended and Holder.WRITE not in call.holders:
             result = replace(call.result, answer=self.lasting_answer(call))
             self._table.transition([call], STORE, now, call.state, results=[result])
 
@@ -457,7 +461,7 @@ class Blobs:
         if blob.machines:
             return
         match blob.state:
-            case _ if blob.is_cached or (blob.is_stored and blob.is_lost):
+            case _ if blob.is_cached:
                 self.remove(blob.call)
             case Uploading(order, error):
                 self._transition(blob, MISS, UploadFailed(error, order.sent_at))

@@ -7,13 +7,14 @@ where `blobs.py` says.
 | --- | --- | --- |
 | a store key for the result, or no address | that store key, or its id | after the write |
 | an idempotency key, or `detached` | `ONCE` and its id | at once; if it is large, after the write |
+| both | both places | after the writes |
 | run for `LONG_CALL_S` | `RESULTS` and its id | at once |
 
 The Ingress writes small results itself. A large one is written by its machine (`blobs.py`), and other
 programs are answered after that write. Until then the attempt may still fail.
 
-A later call may overwrite a store key that the caller has chosen. So a future gets its result itself, and
-takes a large one from that key only if the digest matches (`blobs/reader.py`).
+A later call may overwrite a store key that the caller has chosen. So a future gets its result itself.
+Without a copy at `ONCE`, it takes a large one from that key only if the digest matches (`blobs/reader.py`).
 
 The executor of a chain stores the result for a Cloudburst client itself. It may die before it reports that,
 so the error of such a call never replaces a stored value.
@@ -38,7 +39,7 @@ from ray_sched.core.calls.destination import ONCE, RESULTS, SENT_WHOLE_BYTES
 from ray_sched.core.calls.effects import Effects, Write
 from ray_sched.core.calls.states import STORE, Ended, Forgotten, HandedOver
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.values.blobs import LINGER_S, Blobs
+from ray_sched.core.values.blobs import LINGER_S, Blobs, at_result_key_only
 from ray_sched.core.values.callers import Callers, Recipient
 from ray_sched.core.values.holds import Holds
 from ray_sched.core.values.idempotency_keys import CallKeys
@@ -197,6 +198,8 @@ class Results:
         """
         self._unwritten: set[Call] = set()
         """Calls that will be answered once their results are stored."""
+        self._half_written: dict[Call, str] = {}
+        """For a result with two writes: the store key of the one that has succeeded."""
         self._restored: deque[tuple[float, Sequence[Call]]] = deque()
         self._lingering: deque[tuple[float, Sequence[Call]]] = deque()
         """These two queues hold calls until a given time."""
@@ -275,7 +278,7 @@ class Results:
         is_pending = call in self._unwritten or (not is_own and call in self._blobs.copies)
         if blob is not None and not is_pending:
             self.futures.add(to[0], call, now)
-            answer = self._blobs.answer(blob) if blob.is_stored else call.answer
+            answer = self._blobs.answer(blob) if blob.is_cached else call.answer
             self.callers.answer(to, [name], [answer], now, [call])
         elif call.has_ended and not is_pending:
             self.callers.answer(to, [name], [call.answer if is_own else _for_others(call)], now, [call])
@@ -297,6 +300,10 @@ class Results:
             self._unwritten.remove(call)
             self._answer(call.header, [call], now)
 
+    def waits_for_store(self, call: Call) -> bool:
+        """Return whether a call has ended, but its caller gets the result only after a write."""
+        return call in self._unwritten
+
     def is_watched(self, call: Call) -> bool:
         return call in self._watchers
 
@@ -314,13 +321,23 @@ class Results:
         self.backlog.remove(write, now)
         if isinstance(call.state, Forgotten):  # it was refused after all
             self._unwritten.discard(call)
-        elif is_current(write):
+        elif is_current(write) and (error or self._completes(call, write)):
             self._on_result_written(call, write.key, error, now)
+        if call.holders[Holder.WRITE] == 1:
+            self._half_written.pop(call, None)
         self._holds.release([call], Holder.WRITE, now)
         if call.header.has_own_result:
             self._blobs.settled.append(call)
 
+    def _completes(self, call: Call, write: Write) -> bool:
+        """Note a successful write, and return whether the store has the result at all its keys."""
+        if not write.own_key or answer_forms.is_blob(write.content):  # a machine reports both writes at once
+            return True
+        return self._half_written.setdefault(call, write.key) != write.key
+
     def _on_result_written(self, call: Call, key: str, error: str, now: float) -> None:
+        if not error and call.header.is_kept:
+            key = call.header.place_of(call.id)
         was_waiting, answer = call in self._unwritten, call.answer
         self._unwritten.discard(call)
         from_store = call.header.is_stored and (bool(error) or _reads_store(call.header))
@@ -413,22 +430,26 @@ class Results:
             if self._rows_keep_results and _stays_in_row(call):
                 self._note_stored(call, result, now)
             else:
-                self._write(call, _write_of(call, result), now)
+                write, place = _write_of(call, result), header.place_of(call.id)
+                self._half_written.pop(call, None)
+                self._write(call, write if write.key == place else write._replace(own_key=place), now)
                 if header.is_stored or call.is_provisional:
                     self._unwritten.add(call)
             if self._keep_key(call, now):
-                link = answer_forms.stored_at(header.key_of(call.id))
+                link = answer_forms.stored_at(header.place_of(call.id))
                 self._effects.writes.append(Write(RESULTS + header.key, 0, link, True))
         elif self._keeps_copies and header.to.reply_to and not self.backlog.is_stuck(now):
             self._write(call, Write(RESULTS + call.id, 0, result.stored or result.answer, True, call), now)
 
     def _write(self, call: Call, write: Write, now: float) -> None:
-        call.add_holder(Holder.WRITE)
-        self.backlog.add(write, now)
-        if answer_forms.is_blob(write.content):
-            self._blobs.write(write, now)
-        else:
-            self._effects.writes.append(write)
+        is_blob = answer_forms.is_blob(write.content)
+        for each in [write] if is_blob else write.parts():
+            call.add_holder(Holder.WRITE)
+            self.backlog.add(each, now)
+            if is_blob:
+                self._blobs.write(each, now)
+            else:
+                self._effects.writes.append(each)
 
     def _keep_key(self, call: Call, now: float) -> bool:
         """Return whether an ended call keeps its idempotency key. Free the key if it does not."""
@@ -465,7 +486,10 @@ class Results:
 def is_current(write: Write) -> bool:
     """Return whether a write still has its call's result. A lost result may have been made again since."""
     call = write.call
-    return call is not None and call.has_ended and write.content == (call.result.stored or call.answer)
+    if call is None or not call.has_ended:
+        return False
+    is_own_answer = write.key == write.own_key and write.content == call.answer
+    return is_own_answer or write.content == (call.result.stored or call.answer)
 
 
 def _size_of(write: Write) -> int:
@@ -530,6 +554,6 @@ def _for_others(call: Call) -> bytes:
         return result.stored
     if not answer_forms.is_blob(call.answer):
         return call.answer
-    if call.header.has_own_result and call.latest_event == STORE:
-        return answer_forms.stored_at(call.header.to.key)
+    if call.latest_event == STORE and (ref := at_result_key_only(call)) is not None:
+        return answer_forms.of_blob(ref)
     return NOT_IN_STORE if call.header.is_kept else NOT_KEPT

@@ -219,7 +219,7 @@ class Endings:
         content = within_limit(value if lattice is None else lattice.serialize())
         with self._unlocked:
             copy = self._blob(request, _blob_name(request) + COPY, [memoryview(content)])
-            if request.header.has_own_result and lattice is None:
+            if request.header.has_own_result and not request.header.is_kept and lattice is None:
                 ref = answer_forms.blob_in(answer)
                 ref.result_key, ref.digest = request.header.to.key, digest_of(content)
                 answer = answer_forms.of_blob(ref)

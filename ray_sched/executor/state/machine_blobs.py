@@ -60,12 +60,13 @@ class MachineBlobs:
         self._opened: ResultFolder | None = None
         self.keeps_copies = config.kvs.host == "embedded"
         """Whether the results of long calls go to the store. An Anna would keep them for ever."""
-        self._keeping: dict[str, pb.BlobWrite | None] = {}
+        self._keeping: dict[str, list[pb.BlobWrite]] = {}
+        """The blobs to send to the store, each with its writes. Without any, the blob is uploaded."""
         """The blobs that have to go to the store, each with its write order.
 
         With None, it is copied as is.
         """
-        self._written = deque[str](maxlen=MAX_WRITTEN)
+        self._written = deque[tuple[str, str]](maxlen=MAX_WRITTEN)
         """The blobs of the latest writes. A repeated order must not undo what others have written since."""
         self._idle = threading.Condition(threading.Lock())
         self._server: BlobServer | None = None
@@ -165,8 +166,8 @@ class MachineBlobs:
             self._folder().remove(name)
         with self._idle:
             is_idle = not self._keeping
-            self._keeping.update(dict.fromkeys(orders.keep))
-            self._keeping.update({write.blob.name: write for write in orders.writes})
+            for name in (*orders.keep, *(write.blob.name for write in orders.writes)):
+                self._keeping[name] = [write for write in orders.writes if write.blob.name == name]
             if is_idle and self._keeping:
                 threading.Thread(target=self._keep_all, name="keep-blobs", daemon=True).start()
 
@@ -177,8 +178,8 @@ class MachineBlobs:
     def _keep_all(self) -> None:
         name = next(iter(self._keeping))
         while name:
-            write = self._keeping[name]
-            if (kept := self._keep(name) if write is None else self._write(write)) is not None:
+            writes = self._keeping[name]
+            if (kept := self._write(name, writes) if writes else self._keep(name)) is not None:
                 self._on_kept(kept)
             with self._idle:
                 del self._keeping[name]
@@ -197,28 +198,29 @@ class MachineBlobs:
             return pb.KeptBlob(name=name, is_missing=True)
         return pb.KeptBlob(name=name)
 
-    def _write(self, write: pb.BlobWrite) -> pb.KeptBlob | None:
-        """Carry out a write order. Return None if the store has not answered: the Ingress repeats it."""
-        name = write.blob.name
-        if name in self._written:
-            return pb.KeptBlob(name=name)
+    def _write(self, name: str, writes: list[pb.BlobWrite]) -> pb.KeptBlob | None:
+        """Carry out a blob's writes. Return None if the store has not answered: the Ingress repeats them."""
         try:
-            content = bytes(self.open(Ref.of_result(write.blob)).parts[0])
-            if write.lattice_type:
-                lattice = parse_lattice(write.lattice_type, content)
-            else:
-                lattice = self._kvs.last_write(write.key, content)
-            self._kvs.put_future(
-                write.key, lattice, write.ttl_s, replaces=True, unless=REVOKED + name
-            ).result()
+            for write in writes:
+                if (name, write.key) not in self._written:
+                    self._put(write)
+                    self._written.append((name, write.key))
         except (RaySchedError, MemoryError) as error:
             if isinstance(error, TimedOutError) or type(error) is KvsError:
                 return None
             return pb.KeptBlob(name=name, error=str(error) or type(error).__name__)
         except OSError:
             return pb.KeptBlob(name=name, is_missing=True)
-        self._written.append(name)
         return pb.KeptBlob(name=name)
+
+    def _put(self, write: pb.BlobWrite) -> None:
+        content = bytes(self.open(Ref.of_result(write.blob)).parts[0])
+        if write.lattice_type:
+            lattice = parse_lattice(write.lattice_type, content)
+        else:
+            lattice = self._kvs.last_write(write.key, content)
+        revoked = REVOKED + write.blob.name
+        self._kvs.put_future(write.key, lattice, write.ttl_s, replaces=True, unless=revoked).result()
 
     def _folder(self) -> ResultFolder:
         """Return the folder for results. Raises OSError.

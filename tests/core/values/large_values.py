@@ -34,7 +34,7 @@ class Keeping(Pipelines):
         name = self.names[run.id] = blob_name("ingress", run.owner.session, run.number)
         self.names[run.id + COPY] = name + COPY
         blob, copy = (cb.BlobRef(name=each, size=SIZE, machines=[ip(tid)]) for each in (name, name + COPY))
-        if run.header.has_own_result:
+        if run.header.has_own_result and not run.header.is_kept:
             blob.result_key, blob.digest = run.header.to.key, DIGEST
         outcome = pb.Outcome(value=answer_forms.of_blob(blob), stored=answer_forms.of_blob(copy))
         self.nodes[tid].outcomes.end(run, outcome)

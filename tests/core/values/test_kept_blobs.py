@@ -16,7 +16,7 @@ from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.values.large_values import DIGEST, Keeping
-from tests.world.messages import ADDRESS, CLIENT, error_of, ids, value
+from tests.world.messages import error_of, ids, value
 from tests.world.pipelines import SIZE, inputs_of, ip
 
 either_journal = pytest.mark.parametrize("from_snapshot", [False, True])
@@ -188,83 +188,73 @@ def test_a_call_that_has_paused_for_the_store_is_in_the_queue_once() -> None:
 SHARED_KEY = {"result_key": "out", "stay_bytes": 1, "takes_own_result": True}
 
 
-@pytest.mark.parametrize("detached", [False, True])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_future_with_a_result_key_holds_its_own_blob(detached: bool, restarts: bool) -> None:
+def test_a_future_with_a_result_key_holds_its_own_blob(restarts: bool) -> None:
     group = Keeping()
-    group.keep("a", detached=detached, **SHARED_KEY)
+    group.keep("a", **SHARED_KEY)
     assert group.keys_ordered(0) == ["out"] and not group.answers["a"]
     group.kept(0, "a" + COPY)
     group.confirm()
     assert answer_forms.is_blob(*group.answers["a"])
-    if restarts and not detached:
+    if restarts:
         group.restart()
     group.later(2 * LINGER_S)
     [run] = group.needs("b", "a")
     assert answer_forms.is_blob(inputs_of(run)["a"]) and group.keys_ordered(0) == ["out"]
-    assert group.ask_for("a") == [answer_forms.stored_at("out")], "other programs have only the key"
+    ref = answer_forms.blob_in(*group.ask_for("a"))
+    assert (ref.result_key, ref.digest) == ("out", DIGEST), "other programs check the key's value, too"
 
 
-def job_with_shared_key() -> tuple[Keeping, int]:
-    group = Keeping(2)
-    tid = group.keep("a", detached=True, **SHARED_KEY)
+kept_calls = pytest.mark.parametrize("kept", [{"detached": True}, {"key": "k"}], ids=["job", "key"])
+
+
+@kept_calls
+@pytest.mark.parametrize("fault", ["none", "the machine fails", "the Ingress restarts"])
+def test_a_kept_call_has_a_large_result_at_its_own_key(kept: dict[str, Any], fault: str) -> None:
+    group, own = Keeping(2), answer_forms.stored_at(ONCE + "a")
+    tid = group.keep("a", **kept, **SHARED_KEY)
+    [orders] = [each.writes for each in group.nodes[tid].orders if each.writes]
+    assert [(each.key, bool(each.ttl_s)) for each in orders] == [(ONCE + "a", True), ("out", False)]
     group.kept(tid, "a" + COPY)
-    group.confirm()
-    return group, tid
-
-
-def test_a_job_with_a_result_key_has_its_own_result_after_its_machine_has_left() -> None:
-    group, tid = job_with_shared_key()
-    assert not group.retire(tid) and group.ordered(tid, "keep") == ["a"]
-    group.kept(tid, "a")
-    assert group.retire(tid)
-    group.lose(tid)
-    own_key = BLOBS + group.names["a"]
-    [run] = group.needs("b", "a")
-    assert group.locate("a").blob.key == answer_forms.blob_in(inputs_of(run)["a"]).key == own_key
-    assert group.ask_for("a") == [answer_forms.stored_at("out")]
-    group.finish(run)
-    group.release("a")
-    group.later(LINGER_S)
-    assert group.effects.removals == [own_key]
-
-
-def test_a_program_that_asks_again_for_its_job_gets_the_digest() -> None:
-    group, _ = job_with_shared_key()
-    group.owner.results.watch(group.calls["a"], (CLIENT, ADDRESS), "a", group.now, resumes=True)
-    group.flush()
-    refs = [*map(answer_forms.blob_in, group.answers["a"])]
-    assert [(ref.result_key, ref.digest) for ref in refs] == [("out", DIGEST)] * 2
-
-
-def test_a_program_that_cannot_reach_the_machine_gets_the_own_result_of_its_job() -> None:
-    group, tid = job_with_shared_key()
-    assert group.owner.inputs.locate("a", group.names["a"], group.now) == b""
-    group.flush()
-    group.kept(tid, "a")
-    assert group.locate("a").blob.key == BLOBS + group.names["a"]
-
-
-def test_the_machine_of_a_job_with_a_result_key_stays_while_the_store_is_full() -> None:
-    group, tid = job_with_shared_key()
-    assert not group.retire(tid)
-    group.kept(tid, "a", error="it is full")
-    assert not group.retire(tid)
-    [run] = group.needs("b", "a")
-    ref = answer_forms.blob_in(inputs_of(run)["a"])
-    assert (ref.machines, ref.result_key, ref.digest) == ([ip(tid)], "out", DIGEST)
-
-
-@pytest.mark.parametrize("fault", ["the machine fails", "the store loses it"])
-def test_the_result_key_of_a_job_is_the_last_resort(fault: str) -> None:
-    group, tid = job_with_shared_key()
-    assert not group.retire(tid)
+    assert answer_forms.is_blob(*group.answers["a"]), "the caller reads it on its machine"
     if fault == "the machine fails":
         group.lose(tid)
-    else:
-        group.kept(tid, "a")
-        group.owner.inputs.locate("a", BLOBS + group.names["a"], group.now)
-    assert group.owner.inputs.locate("a", "", group.now) == answer_forms.stored_at("out")
+    elif fault == "the Ingress restarts":
+        group.restart()
+    assert group.ask_for("a") == [own]
+    assert group.owner.inputs.locate("a", "", group.now) == own
+    group.release("a")
+    group.later(2 * LINGER_S)
+    [run] = group.needs("b", "a")
+    assert inputs_of(run) == {"a": own}
+
+
+@kept_calls
+@pytest.mark.parametrize("first", [0, 1])
+def test_a_kept_call_is_answered_after_both_writes_of_a_small_result(
+    kept: dict[str, Any], first: int
+) -> None:
+    group = Keeping()
+    group.finish(*group.needs("a", **kept, **SHARED_KEY), 5)
+    writes = [write for write in group.writes if write.call is not None]
+    assert [(each.key, each.expires) for each in writes] == [(ONCE + "a", True), ("out", False)]
+    assert {each.content for each in group.writes if each.call is None} <= {
+        answer_forms.stored_at(ONCE + "a")
+    }
+    for write in writes[first], writes[1 - first]:
+        assert not group.answers["a"]
+        group.owner.results.on_written(write, "", group.now)
+        group.flush()
+    assert group.answers["a"] == [value(5)]
+
+
+@kept_calls
+def test_the_machine_of_a_kept_call_may_leave_once_both_keys_are_written(kept: dict[str, Any]) -> None:
+    group = Keeping(2)
+    tid = group.keep("a", **kept, **SHARED_KEY)
+    assert not group.retire(tid)
+    group.kept(tid, "a" + COPY)
+    assert group.retire(tid) and not group.ordered(tid, "keep")
 
 
 def lost_after_its_write(retries: int = 0, restarts: bool = False) -> Keeping:
