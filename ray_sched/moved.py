@@ -1,4 +1,8 @@
-"""Keeps the former names of modules that stored pickles, or policies of other packages, refer to."""
+"""What stored pickles need: the former names of the modules that they refer to, and a former form of errors.
+
+Pickles are not migrated, because the group never unpickles. So a function or class that a release has pickled
+by name keeps that name, and its arguments. `tests/test_moved.py` lists these.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +10,9 @@ import importlib
 import sys
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 MOVED: Final = {
-    "ray_sched.client.calls.dask_graphs": "ray_sched.client.graphs.tasks",
     "ray_sched.client.closures": "ray_sched.client.uploads.closures",
     "ray_sched.client.declared": "ray_sched.client.decorator",
     "ray_sched.client.large_variables": "ray_sched.code.large_variables",
@@ -32,15 +33,6 @@ class FormerNames:
 
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
-
-
-def pickled_by_former_name(defined: T) -> T:
-    """Decorator for a function or class that is sent by name: older peers know only its former module."""
-    (former,) = [name for name, present in MOVED.items() if present == defined.__module__]
-    # cloudpickle sends the code instead of the name if the module is not in `sys.modules`.
-    sys.modules[former] = sys.modules[defined.__module__]
-    defined.__module__ = former
-    return defined
 
 
 def last_error_pickle(body: bytes) -> bytes:

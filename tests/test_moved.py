@@ -1,23 +1,38 @@
-"""What executors send names modules as clients of 0.2 know them."""
+"""The names in stored pickles stay importable. `tests/released/test_stores.py` loads such pickles."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
+import pickle
 
-SENDS = """
-import pickle, pickletools, ray_sched
-from ray_sched import pickling
-from ray_sched.runtime import error_pickles, remote_errors
+import pytest
 
-error = error_pickles.unpickled(error_pickles.pickled(KeyError("tea")))
-sent = pickling.dumps((error, remote_errors.RemoteTraceback("text"), ray_sched.library), 4)
-assert pickle.loads(sent)[0].args == ("tea",)
-print(*sorted({text for _, text, _ in pickletools.genops(sent) if str(text).startswith("ray_sched")}))
-"""
+STORED_NAMES = {
+    "client.client": "Client",
+    "client.closures": "_call_closure _call_partial",
+    "client.connecting": "connect reconnect",
+    "client.dags": "RemoteDag",
+    "client.declared": "function DeclaredFunction _declared",
+    "client.functions": "RemoteFunction _remote_function",
+    "client.jobs": "Job unpickle_job",
+    "client.large_variables": "_assembled",
+    "client.nesting": "library",
+    "client.options": "Options",
+    "client.remote_errors": "RemoteTraceback _with_type",
+    "client.shared_values": "_value_of",
+    "client.state": "Counter SharedDict SharedSet _state_of",
+    "client.uploads.forwarder": "Forwarder",
+    "cluster.own_group": "start",
+    "code.large_variables": "_assembled",
+    "code.served": "Served _served",
+    "pickling": "_named",
+    "runtime.error_pickles": "_inner_error",
+    "runtime.placeholders": "result_of",
+    "serialization.arrays": "_open_writable",
+}
+"""What released versions have pickled by name, by the module that they have written."""
 
 
-def test_errors_and_the_library_are_pickled_by_their_former_names() -> None:
-    """In a new process, in which nothing has imported the former names."""
-    done = subprocess.run([sys.executable, "-c", SENDS], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["ray_sched.client.nesting", "ray_sched.client.remote_errors"]
+@pytest.mark.parametrize("module", STORED_NAMES)
+def test_a_name_in_stored_pickles_is_found(module: str) -> None:
+    for name in STORED_NAMES[module].split():
+        assert callable(pickle.loads(f"cray_sched.{module}\n{name}\n.".encode())), name

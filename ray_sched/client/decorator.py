@@ -61,7 +61,6 @@ from ray_sched.errors import (
     RefusedError,
     StoreDownError,
 )
-from ray_sched.moved import pickled_by_former_name
 from ray_sched.pickling import find_in
 from ray_sched.runtime import nesting
 from ray_sched.serialization import own_modules
@@ -144,7 +143,6 @@ def function(
 ) -> RemoteFunction[..., Any]: ...
 
 
-@pickled_by_former_name
 def function(function: Any = None, /, **options: Any) -> Any:
     """Return a remote function that connects lazily, at its first call. Usable as a decorator.
 
@@ -221,7 +219,6 @@ def _name_of(function: Any) -> str | None:
     return f"{module}.{path}" if is_in_module and not inspect.ismethod(function) else None
 
 
-@pickled_by_former_name
 class DeclaredFunction(RemoteFunction[P, R]):
     """What `function` returns. Each use goes to a `RemoteFunction` with a client: see `of_client`."""
 
@@ -244,7 +241,6 @@ class DeclaredFunction(RemoteFunction[P, R]):
         """Whether the function's options differ from those of its decorator."""
         return super().has_options and self._options.values != self._declaration.options.values
 
-    @pickled_by_former_name
     def with_options(self, options: Options) -> RemoteFunction[P, R]:
         return DeclaredFunction(self._declaration, options)
 
@@ -287,7 +283,6 @@ class DeclaredFunction(RemoteFunction[P, R]):
         return f"RemoteFunction({self.title!r})"
 
 
-@pickled_by_former_name
 def _declared(function: Any, settings: dict[str, Any], options: Options) -> DeclaredFunction[..., Any]:
     """Unpickle a declared function. Its import time is unknown, so it counts as the oldest version."""
     return DeclaredFunction(_Declaration(function, settings, options, 0.0))

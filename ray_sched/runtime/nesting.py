@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from ray_sched.core.calls.programs import program_of
 from ray_sched.errors import BadMessageError, NotRunningError
-from ray_sched.moved import pickled_by_former_name
 from ray_sched.runtime.placeholders import using
 from ray_sched.wire.curve import Keys
 
@@ -218,7 +217,6 @@ def current_request() -> Any:
     return function.requests[0] if function is not None and function.requests else None
 
 
-@pickled_by_former_name
 def library() -> Any:
     """Return the executor's library, through which a function reads and writes the store.
 

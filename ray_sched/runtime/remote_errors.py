@@ -23,8 +23,7 @@ from ray_sched.errors import (
     TimeLimitError,
     failed,
 )
-from ray_sched.moved import pickled_by_former_name
-from ray_sched.runtime.error_pickles import _with_type as _with_type  # pickles name it in this module
+from ray_sched.runtime.error_pickles import _with_type as _with_type  # for stored pickles: see `moved`
 from ray_sched.runtime.error_pickles import describe as describe
 from ray_sched.runtime.error_pickles import pickled as pickled
 from ray_sched.runtime.error_pickles import unpickled
@@ -40,7 +39,6 @@ _HASH: Final = re.compile(GENERATED_MARK + r"[0-9a-f]{12}(?:\Wb\d+w\d+r\d+p\w*)?
 """The generated part of a name. It may end with the function's settings."""
 
 
-@pickled_by_former_name
 class RemoteTraceback(Exception):
     """The cause of a function's error: its traceback on the executor."""
 

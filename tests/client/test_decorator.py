@@ -87,9 +87,7 @@ def test_threads_share_the_error_of_a_group_that_is_down(monkeypatch: pytest.Mon
     assert len(attempts) == 1
 
 
-def test_pickles_name_the_module_that_older_executors_know() -> None:
+def test_the_decorator_and_its_functions_can_be_pickled() -> None:
     unnamed = ray_sched.function(lambda: 1, name="unnamed")
     for value in ray_sched.function, unnamed, unnamed.options(retries=1):
-        pickled = cloudpickle.dumps(value)
-        assert b"ray_sched.client.declared" in pickled and b"ray_sched.client.decorator" not in pickled
-        assert type(cloudpickle.loads(pickled)) is type(value)
+        assert type(cloudpickle.loads(cloudpickle.dumps(value))) is type(value)

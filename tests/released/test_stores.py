@@ -123,7 +123,11 @@ def test_functions(old: Opened) -> None:
     }
     if old.minor >= 2:
         results["generator"] = [1]
+    if old.minor >= 3:
+        results["declared"] = 101
     assert {name: old.client.function(name)().result(WAIT_S) for name in results} == results
+    if old.minor == 2:
+        assert ray_sched.RemoteFunction(old.client, old.client.get("template"))([7], 6).result(WAIT_S) == 42
 
 
 @runs_bytecode
@@ -170,6 +174,15 @@ def test_a_result_has_the_class_of_its_script(old: Opened) -> None:
     assert old.result("done with a class").shifted() == 103
 
 
+def test_the_errors_of_failed_jobs_keep_their_classes(old: Opened) -> None:
+    old.since(3)
+    with pytest.raises(ValueError, match="no order") as raised:
+        old.result("failed with a cause")
+    assert isinstance(raised.value.args[1], KeyError)
+    with pytest.raises(ray_sched.InvalidArgumentError if old.minor >= 5 else ray_sched.BadMessageError):
+        old.result("failed with our error")
+
+
 @runs_bytecode
 def test_a_failed_job_is_found_and_retried(old: Opened) -> None:
     client = old.since(3)
@@ -180,6 +193,8 @@ def test_a_failed_job_is_found_and_retried(old: Opened) -> None:
     assert "OutOfStockError" in [kind.__name__ for kind in raised.type.__mro__]
     client.put("repaired", True)
     assert client.retry(job.id).result(WAIT_S) == 104
+    assert client.run_now(old.ids["backoff"]).result(WAIT_S) == 107
+    assert {job.id: job.attempts for job in client.jobs(state="done")}[old.ids["backoff"]] == 2
 
 
 @runs_bytecode

@@ -1,5 +1,6 @@
 """Puts into a group's store all that its release can hold. The store key `ids` gets the ids of the calls."""
 
+import contextlib
 import dataclasses
 import enum
 import functools
@@ -68,6 +69,17 @@ def always_fails():
     raise KeyError("tea")
 
 
+def wraps_error():
+    try:
+        always_fails()
+    except KeyError as error:
+        raise ValueError("no order", error) from error
+
+
+def rejects():
+    library().counter("hits").add("many")
+
+
 def record_failure(job):
     library().put("handled", job.id)
 
@@ -119,6 +131,13 @@ def store_functions():
     }
     if MINOR >= 2:
         functions["generator"] = lambda: (yield 1)
+    if MINOR == 2:  # Closures in a loop share a function, which only jobs use in later releases.
+        assert [client.submit(scaled_by(factor), 2).result() for factor in range(3)] == [0, 2, 4]
+        [template] = [each for each in client._closures._known.values() if each not in (True, False)]
+        client.put("template", template.name)
+    if MINOR >= 3:
+        declared = ray_sched.function(lambda x: x + OFFSET, around=contextlib.nullcontext).options(retries=1)
+        functions["declared"] = lambda: declared(1).result()
     for name, function in functions.items():
         client.function(function, name=name)
     client.put("objects", (careful, dag, hits))
@@ -172,6 +191,9 @@ def store_jobs():
     repeat = client.function(lambda count: b"ab" * count).options(detached=True)
     at_key = ended("done at a key", repeat.call(1 << 20, response_key="job-output"))
     ended("failed", job(needs_repair, Point(4), retries=1))
+    ended("failed with a cause", job(wraps_error))
+    ended("failed with our error", job(rejects))
+    ids["backoff"] = job(needs_repair, Point(7), retries=1, retry_delay_s=(3000, 3000)).id
     ids["cancelled"] = job(square, 1, delay_s=YEARS_S).id
     client.cancel(ids["cancelled"])
     ids["delayed"] = job(with_classes, Point(5), delay_s=YEARS_S).id
