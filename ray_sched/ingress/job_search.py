@@ -3,9 +3,9 @@
 The rows of `jobs` are large, and have the preview of the arguments inside a serialized error. So the narrow
 table `job_errors` repeats what a search needs. SQLite scans it without the GIL, while the loop serves calls.
 
-That table is only an index, and no part of the store's format. Triggers add and remove its rows, even while
-an earlier version has the file. Two columns need Python: `index_rows` fills them in the same commit, and
-`complete_index` for the rows of earlier versions. On a full disk, a slower view serves until the next start.
+That table is only an index, and no part of the store's format. Triggers add and remove its rows. Two columns
+need Python: `index_rows` fills them in the same commit. `complete_index` builds the index of a file that
+lacks it. On a full disk, a slower view serves until the next start.
 
 A search also finds any job by its whole id or idempotency key. A part of these would match by chance.
 """
