@@ -12,7 +12,7 @@
 #   make test-cluster    run `ray up` on simulated machines, and reboot them (QUICK=1 for a subset)
 #   make test-lowest     run the version-sensitive tests on the wheel, with the lowest Python and dependencies
 #   make test-latest     the same with the newest Python and dependencies (UNBOUNDED=1: beyond our upper bounds)
-#   make test-released   run the black-box tests and examples of the last release (or of RELEASE=0.3.0) on this code
+#   make test-released   run the black-box tests and examples of the last release on this code
 #
 # Searches and measurements:
 #   make faults          kill processes and fill the memory for SECONDS=120, and simulate SEEDS=1000 groups starting at SEED=1

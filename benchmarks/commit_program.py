@@ -1,4 +1,4 @@
-"""The program that `commits.py` runs with each version. So it uses only the API of version 0.4.0.
+"""The program that `commits.py` runs with each version. So it uses only the API of the last release.
 
 It starts a group, and prints the seconds until its first result. For each name of a row on its standard
 input, it then prints the seconds of a short burst of calls.

@@ -109,7 +109,7 @@ def releases() -> dict[str, str]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.commits", description=__doc__)
     commits = releases()
-    parser.add_argument("version", nargs="?", default=next(iter(commits)), help="such as 0.4.0, or a commit")
+    parser.add_argument("version", nargs="?", default=next(iter(commits)), help="such as 0.7.0, or a commit")
     parser.add_argument("--starts", type=int, default=5, help="rounds for the start; 0 for none")
     parser.add_argument("--bursts", type=int, default=40, help="rounds for the other rows")
     parser.add_argument("--only", default="", help="only the bursts whose name contains this; a|b for either")

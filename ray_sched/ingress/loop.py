@@ -305,6 +305,9 @@ class IngressLoop:
                     return handle(body, peer, now)
             return usual(body, peer, now)
 
+        if port == ports.CONNECT:
+            # Such a client takes any reply to its heartbeat as good, and ends its calls only without one.
+            typed[UNNUMBERED_GREETING] = lambda *_: None
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
         handler = partial(
             request_handler, by_body if special else usual, self._limit(port), self.counts, self.counts.drop,
@@ -479,12 +482,13 @@ class IngressLoop:
         """Refuse a client that does not compare protocols.
 
         It accepts no refusal of this request, but fails at a store address that it cannot parse, and quotes
-        that. If it is connected already, it ends its pending calls when it finds another member here.
+        that. The description leads its commands to a request that can be refused with the reason.
         """
         socket, envelope, _ = peer
         reason, address = mismatch("the group", "the client", UNNUMBERED), self._config.address
         self.counts.warn("A client was refused", reason)
-        about = f"{self._versions} {Membership(address, primary=address)}"
+        member = Membership(address, primary=address, group=self._config.group_name)
+        about = f"{self._versions} {message_types.ANNA} {member}"
         self.reply((socket, envelope, True), Reply(f"ray_sched: {reason}".encode(), about))
 
     def _about(self) -> str:

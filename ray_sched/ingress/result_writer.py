@@ -16,7 +16,7 @@ from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Write
 from ray_sched.errors import KvsError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.fallback_error import BELOW_RESULTS, fallback_errors
+from ray_sched.kvs.fallback_error import BELOW_RESULTS, fallback_error
 from ray_sched.kvs.lattices import LWW, Lattice, MultiCausal, parse_lattice
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.observe.logs import RateLimitedWarnings
@@ -62,8 +62,7 @@ class ResultWriter:
             except RaySchedError as error:
                 self._in_loop(partial(self._end, write, str(error)))
         for to, value in fallbacks:
-            for key, lattice in fallback_errors(to, value).items():
-                self._unsent.append((Write(key, 0, b"", True), lattice, False))
+            self._unsent.append((Write(to.key, 0, b"", True), fallback_error(to, value), False))
         self._send()
 
     def remove(self, key: str) -> None:

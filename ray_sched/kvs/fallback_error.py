@@ -17,14 +17,9 @@ BELOW_RESULTS: Final = LOWEST + 1
 """The timestamp of an error with which a call has ended, although its executor may have stored a result."""
 
 
-def fallback_errors(to: Destination, value: bytes) -> dict[str, Lattice]:
-    """Return the lattices to write for an error value, by store key.
-
-    The keys are the result key and, for a direct response, the call's id, which clients of version 0.2 read.
-    """
-    errors: dict[str, Lattice] = {to.call_id: LWW(LOWEST, value)} if to.reply_to else {}
-    errors[to.key] = MultiCausal({}, {}, frozenset([value])) if to.causal else LWW(LOWEST, value)
-    return errors
+def fallback_error(to: Destination, value: bytes) -> Lattice:
+    """Return the lattice to write at the result key for an error value."""
+    return MultiCausal({}, {}, frozenset([value])) if to.causal else LWW(LOWEST, value)
 
 
 def is_fallback_error(lattice: Lattice) -> bool:

@@ -56,16 +56,6 @@ def test_the_longest_key_is_accepted(ingress: WorldWithFiles) -> None:
     assert ingress.finish_all() == ["a-1"]
 
 
-def test_a_call_that_an_earlier_version_has_accepted_runs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr("ray_sched.wire.codec.MAX_CALL_KEY_BYTES", 10**7)
-        before = WorldWithFiles(tmp_path).begin()
-        assert not before.request(submit(options={"key": "k" * 5_000_000})).refused
-    assert WorldWithFiles(tmp_path).begin().handler.owner.find("k" * 5_000_000) is not None
-
-
 def test_a_schedule_with_a_long_text_is_refused(ingress: WorldWithFiles) -> None:
     header = pb.CallHeader(name="f", options={"lock": LONG}).SerializeToString()
     schedule = jobs_pb2.Schedule(name="nightly", cron="0 3 * * *", header=header)

@@ -1,6 +1,6 @@
 """Runs the black-box tests and the documentation examples of a release against the present package.
 
-    python -m tests.released [--release 0.3.0] [options of pytest]
+    python -m tests.released [--release 0.7.0] [options of pytest]
 
 The release's tests, manual and examples come from git. `releases.yaml` names its commit, and lists each test
 that may fail, with the reason. Any other failure is a broken promise: programs of a release keep working.
@@ -27,12 +27,12 @@ TAKEN = ("tests", "docs", "examples", "benchmarks", "README.md", "pyproject.toml
 """All that the tests read. The present package takes the place of the release's own."""
 BLACK_BOX = ("tests/system", "tests/programs", "tests/apps", "tests/wire")
 """These use a real group through the API, the commands, HTTP and the wire protocol."""
-LATER_PLUGINS = "-p no:asyncio -p no:django -p no:socket"
-"""The present environment has these, and the tests that start pytest would load them."""
 
 
 def reworded(text: str, phrases: dict[str, str] = REWORDED) -> str:
     """Return a text with the present wordings. The longest phrase wins, and nothing is replaced twice."""
+    if not phrases:
+        return text
     longest_first = sorted(phrases, key=len, reverse=True)
     return re.sub("|".join(map(re.escape, longest_first)), lambda found: phrases[found[0]], text)
 
@@ -48,17 +48,12 @@ def extract(commit: str, folder: Path) -> None:
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     for file in (*folder.rglob("*.py"), *folder.rglob("*.md")):  # before the links to the present files exist
         file.write_text(reworded(file.read_text("utf-8")), "utf-8")
-    project = folder / "pyproject.toml"
-    project.write_text(project.read_text().replace('addopts = "', f'addopts = "{LATER_PLUGINS} '))
     (folder / "build/packages").symlink_to(ROOT / "build/packages")
     (folder / "ray_sched").symlink_to(ROOT / "ray_sched")  # some tests read the package's files
     shutil.copy(HERE / "plugin.py", folder / "tests/released_plugin.py")
     # This module has no test. It builds a group from internal parts, which have changed.
     for old in folder.glob("tests/*/in_process.py"):
         shutil.copy(ROOT / "tests/actors/in_process.py", old)
-    # That of 0.6.0 loads a file of the package that no longer exists.
-    for old in folder.glob("tests/without_extras/sitecustomize.py"):
-        shutil.copy(ROOT / "tests/without_extras/sitecustomize.py", old)
 
 
 def main() -> None:

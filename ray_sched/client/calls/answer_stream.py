@@ -18,6 +18,7 @@ from ray_sched.core.calls.numbering import Incoming
 from ray_sched.core.stats.open_maps import MAX_MAPS
 from ray_sched.errors import AccessDeniedError, NotRunningError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON, parse
 from ray_sched.wire.message_types import CONFIRMATION
@@ -30,6 +31,8 @@ CHECK_S: Final = 10.0
 """While calls are pending, the scheduler must answer a request in this time; then the next one is sent."""
 SILENT_S: Final = 60.0
 """If the scheduler is silent for this time, the pending calls fail. It is long enough for a restart."""
+_NOT_UNDERSTOOD: Final = cb.GenericResponse(error=cb.EXECUTION_ERROR).SerializeToString()
+"""The reply to a heartbeat after the group was replaced by one with another protocol."""
 
 
 class OpenMap(Protocol):
@@ -206,6 +209,9 @@ class AnswerStream:
         self._missed = self._missed + 1 if isinstance(reply, RaySchedError) else 0
         if isinstance(reply, AccessDeniedError):
             self._on_silent(str(reply), AccessDeniedError)
+        elif isinstance(reply, list) and reply[0] == _NOT_UNDERSTOOD:
+            reason = b"".join(reply[1:]).decode(errors="replace") or "the group has another protocol now"
+            self._on_silent(reason, NotRunningError)
         elif self._missed * CHECK_S >= SILENT_S:
             host = self._connection.host
             self._on_silent(

@@ -24,7 +24,7 @@ from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, RaySch
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.io.reports import Reports
 from ray_sched.journal.record_file import PendingRecords
-from ray_sched.kvs.fallback_error import fallback_errors, is_fallback_error
+from ray_sched.kvs.fallback_error import fallback_error, is_fallback_error
 from ray_sched.kvs.lattices import Lattice, MultiCausal, parse_lattice
 from ray_sched.observe.logs import fields
 from ray_sched.serialization.values import failure
@@ -201,8 +201,7 @@ class CloudburstAnswers:
     def _store_fallback(self, to: Destination, value: bytes, entry: int) -> None:
         """Store an error that does not replace a result."""
         try:
-            for key, lattice in fallback_errors(to, value).items():
-                self._put(to, key, lattice, entry, True)
+            self._put(to, to.key, fallback_error(to, value), entry, True)
         except KvsError as error:
             self._lose(to, error)
             self._journal.remove(entry)

@@ -10,6 +10,8 @@ from ray_sched.client.calls import answer_stream
 from ray_sched.client.calls.answer_stream import CONFIRM_BYTES, AnswerStream
 from ray_sched.errors import NotRunningError, TimedOutError
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import ports
 from ray_sched.wire.message_types import CONFIRMATION
 from tests.client.conftest import FakeIngress, FakeScheduler
 from tests.waiting import WAIT_S
@@ -114,4 +116,13 @@ def test_calls_end_if_the_scheduler_is_gone(
     assert not future.done(timeout_s=0.5)
     scheduler.answers.clear()
     with pytest.raises(NotRunningError, match=r"has not responded for 0\.3 s"):
+        future.get(WAIT_S)
+
+
+def test_calls_end_if_the_group_is_replaced_by_one_with_another_protocol(scheduler, ingress, monkeypatch):
+    for name, seconds in {"CONFIRM_S": 0.05, "CHECK_S": 0.1}.items():
+        monkeypatch.setattr(answer_stream, name, seconds)
+    future = ingress.client.call_dag("pipeline")
+    scheduler.refuse(ports.CONNECT, cb.EXECUTION_ERROR, b"upgrade the client")
+    with pytest.raises(NotRunningError, match="upgrade the client"):
         future.get(WAIT_S)

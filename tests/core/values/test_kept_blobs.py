@@ -326,7 +326,7 @@ def test_a_client_that_has_missed_its_result_at_the_result_key_gets_a_copy() -> 
     assert group.locate("a").blob.key == BLOBS + group.names["a"]
 
 
-def test_a_client_of_0_6_reads_a_large_result_at_its_result_key() -> None:
+def test_a_causal_caller_reads_a_large_result_at_its_result_key() -> None:
     group = Keeping()
     group.keep("a", result_key="out", stay_bytes=1)
     group.kept(0, "a" + COPY)
@@ -361,7 +361,9 @@ def test_a_call_that_is_cancelled_while_it_waits_for_a_result_key_leaves_nothing
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("is_large", [False, True])
-@pytest.mark.parametrize("fields", [SHARED_KEY, {"result_key": "out"}], ids=["own result", "client of 0.6"])
+@pytest.mark.parametrize(
+    "fields", [SHARED_KEY, {"result_key": "out"}], ids=["own result", "result at its key"]
+)
 def test_a_call_keeps_its_lock_until_its_result_key_is_written(
     fields: dict[str, Any], is_large: bool, restarts: bool
 ) -> None:
