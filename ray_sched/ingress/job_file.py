@@ -260,6 +260,8 @@ class JobFile:
         """Raise KvsError unless the disk, or the file itself, has space for new jobs of this size."""
         with self._as_kvs_error():
             disk = os.statvfs(self.path)
+            if self._reader.is_behind():  # the code of these jobs may be only in the store's memory
+                raise self._full()
         if disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES + 2 * size:
             [(free_pages,)] = self._read("PRAGMA freelist_count")
             if free_pages * PAGE_BYTES < MIN_FREE_BYTES - RESERVE_BYTES + 2 * size:

@@ -30,6 +30,8 @@ class LargeValues:
         self._counts_bytes = counts_bytes
         self.unwritten: dict[int, dict[int, bytes]] = {}
         """The parts that the file does not have, by the numbers of value and part."""
+        self.unsaved: dict[int, dict[int, bytes]] = {}
+        """The parts of earlier batches that wait for space on the disk: see `unsaved_code.py`."""
         self._file = file
         self._numbers = itertools.count(1)
         self._unused: deque[int] = deque()
@@ -75,6 +77,8 @@ class LargeValues:
 
     def _read(self, number: int, part: int) -> bytes:
         content = self.unwritten.get(number, {}).get(part)
+        if content is None:
+            content = self.unsaved.get(number, {}).get(part)
         if content is None and self._file is not None:
             content = self._file.read_part(number, part)
         if content is None:
@@ -113,6 +117,7 @@ class LargeValues:
         emptied = 0
         for number in itertools.islice(self._unused, SWEPT_PARTS):
             self.unwritten.pop(number, None)
+            self.unsaved.pop(number, None)
             if self._file is not None:
                 swept += [(number, part) for part in self._file.parts_of(number, SWEPT_PARTS - len(swept))]
             if len(swept) == SWEPT_PARTS:  # this value may have further parts

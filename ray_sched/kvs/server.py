@@ -5,8 +5,10 @@ Every client that may connect may read and write all keys, because Anna's protoc
 
 `ray_sched.kvs.exchange` explains the protocol. One thread serves all requests, in their order. It applies the
 writes that have arrived, commits them together, and only then answers them and the reads between them. So a
-write that was answered is durable. Answers are never waited for: if a client takes no more, its answer is
-dropped and counted, and the client asks again.
+write that was answered is durable, except for code on a full disk (`unsaved_code.py`).
+
+Answers are never waited for: if a client takes no more, its answer is dropped and counted, and the client
+asks again.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
 from ray_sched.kvs.store import Store, StoreFullError
 from ray_sched.kvs.store_file import DiskFullError
 from ray_sched.kvs.transfers import Downloads, Uploads
+from ray_sched.kvs.unsaved_code import writes_only_code
 from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW, NoTransferError, split
 from ray_sched.kvs.waiting_reads import WaitingReads
 from ray_sched.observe.logs import RateLimitedWarnings
@@ -234,8 +237,12 @@ class KvsServer:
 
     def _commit(self, requests: list[anna.KeyRequest]) -> None:
         """Carry out requests in one batch. Then answer them, and the reads that wait for their keys."""
+        if len(requests) > 1 and self._store.unsaved:
+            for request in requests:  # code needs a batch of its own
+                self._commit([request])
+            return
         try:
-            with self._store.batch():
+            with self._store.batch(is_code=len(requests) == 1 and writes_only_code(requests[0])):
                 responses = [self._response(request) for request in requests]
         except KvsError as error:
             if len(requests) == 1:

@@ -47,6 +47,8 @@ _OPEN: Final = 1
 """The byte on which every open connection has a shared lock."""
 _WRITER: Final = 2
 _STORE: Final = 3
+_BEHIND: Final = 4
+"""The byte that the store locks while it has writes that the file lacks."""
 _POLL_S: Final = 0.0002
 _TURN_S: Final = 120.0
 """Longest wait for another connection, which may be checking or converting a large file."""
@@ -111,7 +113,7 @@ class _Locks:
             if self.set(_OPEN):
                 os.unlink(self._path)
         with suppress(OSError):  # closing releases no lock while a forked process has the descriptor
-            for byte in (_STORE, _WRITER, _OPEN, _GATE):
+            for byte in (_BEHIND, _STORE, _WRITER, _OPEN, _GATE):
                 self.release(byte)
         os.close(self.file)
 
@@ -147,6 +149,19 @@ class SharedConnection(sqlite3.Connection):
         A store reads from its memory, and would miss another one's writes.
         """
         self._locks.take(_STORE, timeout_s)
+
+    def set_behind(self, *, is_behind: bool) -> None:
+        """Tell the other connections whether the store has writes that the file lacks."""
+        if is_behind:
+            self._locks.take(_BEHIND)
+        else:
+            self._locks.release(_BEHIND)
+
+    def is_behind(self) -> bool:
+        """Return whether another connection has called `set_behind`. Raises OSError."""
+        is_free = self._locks.set(_BEHIND, fcntl.F_RDLCK)
+        self._locks.release(_BEHIND)
+        return not is_free
 
     def free_bytes(self) -> int:
         """Return the space on the file's disk, also after its folder was removed. Raises OSError."""

@@ -13,7 +13,7 @@ import heapq
 import logging
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Final, TypeGuard, TypeVar
 
@@ -25,6 +25,7 @@ from ray_sched.kvs.large_values import LargeValues
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
 from ray_sched.kvs.store_file import Batch, DiskFullError, StoreFile
 from ray_sched.kvs.timestamps import steady_time
+from ray_sched.kvs.unsaved_code import UnsavedCode
 from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW
 from ray_sched.kvs.value_rows import RowChange, Single, StoredValue, empty_value
 from ray_sched.wire import anna_pb2 as anna
@@ -43,6 +44,8 @@ MAX_FUNCTIONS: Final = 1 / 4
 """The share for large functions that expire: clients register them again if they are missing."""
 MAX_WITH_GIVEN: Final = 1 / 2
 """A large argument is refused if it would fill the store beyond this share. It can be sent in a message."""
+MAX_UNSAVED: Final = 1 / 2
+"""The share for code that waits in memory while the disk is full."""
 MIN_RECHECK_S: Final = 10.0
 MAX_RECHECK_S: Final = 3600.0
 """The limits of the delay before an expired key that a job needs is checked again.
@@ -120,6 +123,7 @@ class Store:
         """How to undo the writes of the batch in memory."""
         self._file = StoreFile(self.path, lock_timeout_s, scratch=scratch) if self.path else None
         self.large = LargeValues(self._file, counts_bytes=scratch or not self.path)
+        self.unsaved = UnsavedCode(self.large, max_bytes * MAX_UNSAVED)
         if self._file is not None:
             try:
                 self._load(self._file)
@@ -304,9 +308,11 @@ class Store:
         return self._max_bytes * (MAX_WITH_GIVEN if key.startswith(GIVEN) else 1)
 
     def sweep(self) -> bool:
-        """Delete some unused parts, or move a value out of its row. Returns whether work is left."""
+        """Delete some unused parts, save code, or move a value out of its row. Returns if work is left."""
         if self.large.has_unused:
             self.large.sweep()
+        elif self.unsaved and self._file is not None:
+            self.unsaved.save(self._file)
         elif self._unmoved:
             self._move(self._unmoved[-1])
             self._unmoved.pop()
@@ -338,8 +344,10 @@ class Store:
     # --- batches ---
 
     @contextmanager
-    def batch(self) -> Iterator[None]:
+    def batch(self, *, is_code: bool = False) -> Iterator[None]:
         """Commit all writes of the block together at its end, or none if it raises.
+
+        With `is_code`, they wait in memory if the disk is full: see `unsaved_code.py`.
 
         Raises KvsError, and DiskFullError if the disk has no space.
         """
@@ -348,7 +356,7 @@ class Store:
         self._batch = Batch(large=self.large.unwritten)
         try:
             yield
-            self._commit(self._batch)
+            self._commit(self._batch, is_code=is_code)
         except BaseException:
             for undo in reversed(self._undo):
                 undo()
@@ -365,21 +373,33 @@ class Store:
         """Register a function that is called if the batch is not committed."""
         self._undo.append(undo)
 
-    def _commit(self, batch: Batch) -> None:
+    def _commit(self, batch: Batch, *, is_code: bool) -> None:
         if not self.path or batch.is_empty:
             return
         if self._file is None:
             raise KvsError(f"the store in {self.path} is closed")
+        if not (is_code and self.unsaved):  # code is saved in the order of its writes
+            with suppress(DiskFullError) if is_code else nullcontext():
+                self._write(self._file, batch)
+                return
+        self.unsaved.add(self._file, batch, self._discarded)
+        self._discarded = []
+
+    def _write(self, file: StoreFile, batch: Batch) -> None:
         try:
-            self._file.commit(batch)
+            file.commit(batch)
         except DiskFullError:
             if not self.large.make_space():
                 raise
-            self._file.commit(batch)
+            file.commit(batch)
+        if self.unsaved:
+            self.unsaved.drop_replaced(batch)
 
     def close(self) -> None:
         """Close the file. Do not use the store afterwards."""
         if self._file is not None:
+            with suppress(KvsError):
+                self.unsaved.save(self._file)
             self._file.close()
             self._file = None
 

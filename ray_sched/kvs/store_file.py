@@ -387,6 +387,11 @@ class StoreFile:
                 raise DiskFullError(f"the disk of {self.path} is full") from error
             raise
 
+    def set_behind(self, *, is_behind: bool) -> None:
+        """See `SharedConnection.set_behind`."""
+        with _as_kvs_error(self.path):
+            self._connection.set_behind(is_behind=is_behind)
+
     def _check_space(self, size: int) -> None:
         """Raise DiskFullError if a write needs the disk's reserve for deleting, and the file has no free
         pages.

@@ -10,13 +10,17 @@ from pathlib import Path
 
 import pytest
 
+from ray_sched.cli.backup import write_backup
 from ray_sched.errors import KvsError
+from ray_sched.ingress.job_file import JobFile
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
+from ray_sched.kvs.objects import payload_of
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
-from ray_sched.kvs.store_file import reserve_space_to_open
+from ray_sched.kvs.store_file import DiskFullError, StoreFile, reserve_space_to_open
 from tests.namespaces import UNSHARE
+from tests.waiting import eventually
 
 WITH_SMALL_DISK = 'mount -t tmpfs -o size=32m tmpfs "$1" && exec "$2" -m "$3" "$4" "$1" "$5"'
 
@@ -34,6 +38,45 @@ def test_a_full_disk_is_named_and_deleting_makes_space(ip: str, tmp_path: Path, 
         [*namespace, WITH_SMALL_DISK, "bash", str(tmp_path), sys.executable, __name__, ip, str(size)],
         check=True,
     )
+
+
+@pytest.mark.parametrize("size", [10, 100_000, 5_000_000])
+def test_code_waits_in_memory_while_the_disk_is_full(
+    ip: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    def refuse(file: StoreFile, size: int) -> None:
+        raise DiskFullError("the disk is full")
+
+    def saved() -> dict[str, bytes]:
+        """Return what a crash would leave."""
+        write_backup(path, str(tmp_path / "copy"))
+        with closing(Store(str(tmp_path / "copy"))) as copy:
+            return {key: payload_of(copy.get(key)) for key in copy.keys()}  # noqa: SIM118
+
+    path, old, new = str(tmp_path / "store.db"), os.urandom(size), os.urandom(size)
+    with closing(Store(path)) as store, closing(JobFile(path, is_durable=True)) as jobs:
+        jobs.open()
+        server = KvsServer(ip, store)
+        server.start()
+        with KvsClient(ip, ip) as client:
+            client.put_expiring("funcs/renewed~1", old, 100)
+            with monkeypatch.context() as patch:
+                patch.setattr(StoreFile, "_check_space", refuse)
+                for key in ("funcs/renewed~1", "funcs/new~1", "funcs/new~1", "funcs/removed~1"):
+                    client.put_expiring(key, new, 100)
+                    assert client.get_bytes(key) == new
+                client.remove("funcs/removed~1")
+                for key in ("funcs/named", "funcs/program~~1", "value~1"):
+                    with pytest.raises(KvsError, match="the disk is full"):
+                        client.put_bytes(key, new)
+                with pytest.raises(KvsError, match="is full"):
+                    jobs.check_space(1)
+                eventually(lambda: not store.large.has_unused, "unused parts are deleted")
+                assert saved() == {"funcs/renewed~1": old}
+            eventually(lambda: not store.unsaved, "the code is saved")
+            jobs.check_space(1)
+            assert saved() == {"funcs/renewed~1": new, "funcs/new~1": new}
+        server.stop()
 
 
 def main(ip: str, disk: Path, size: int) -> None:

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -16,12 +17,17 @@ from click.testing import CliRunner
 import ray_sched
 from ray_sched.cli import starting
 from ray_sched.cli.main import main
+from ray_sched.cloudburst import CloudburstConnection
 from ray_sched.cluster.launch import processes, running_groups
 from ray_sched.config import Config
+from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.kvs.store import Store
+from ray_sched.kvs.store_file import snapshot
 from tests.commands import PATIENCE_S, assert_nothing_left, run
+from tests.namespaces import UNSHARE
 from tests.security import stranger
 from tests.security.users import STRANGER, needs_root
+from tests.waiting import eventually
 
 
 @pytest.fixture(autouse=True)
@@ -72,6 +78,46 @@ def test_a_plain_up_is_private_and_persistent(ip: str, state: Path) -> None:
         assert [each.name for each in client.schedules()] == ["nightly"]
         assert client.counter("visits").value == 3
     assert_nothing_left(state, ip)
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.cluster
+def test_expired_results_leave_the_file(ip: str, state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def result(size: int, sleep_s: float = 0.0) -> bytes:
+        time.sleep(sleep_s)
+        return bytes.fromhex("c0ffee") * size  # the function's own code must not contain these bytes
+
+    def rows() -> int:
+        with snapshot(str(store)) as reader:
+            tables = ("parts", "payload"), ("large", "payload"), ("jobs", "answer")
+            sql = "SELECT count(*) FROM {} WHERE instr({}, ?)"
+            return sum(reader.execute(sql.format(*each), [result(9)]).fetchone()[0] for each in tables)
+
+    store = state / "stores" / f"{ip}.db"
+    monkeypatch.setenv("RAY_SCHED_KVS_RESULT_TTL_S", "10")
+    with up(ip), ray_sched.connect(ip) as client, closing(CloudburstConnection(ip, ip, local=True)) as old:
+        function = client.function(result)
+        stored = old.register(lambda _, size: result(size), "stored")
+        for size in (10, 1_000_000):
+            assert function(size, LONG_CALL_S).result() == function.enqueue(size).result() == result(size)
+            assert stored(size).get() == result(size)
+        assert rows()
+    with up(ip):  # the expiries survive a restart
+        eventually(lambda: not rows(), "the results have expired", PATIENCE_S)
+    assert not any(result(9) in file.read_bytes() for file in store.parent.iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.cluster
+def test_a_full_disk_stops_no_plain_call(ip: str, state: Path) -> None:
+    state.mkdir()
+    with_disk = [*UNSHARE, "--mount", "sh", "-c", 'mount -t tmpfs -o size=48m tmpfs "$0" && exec "$@"', state]
+    if subprocess.run([*with_disk, "true"], check=False, capture_output=True).returncode:
+        pytest.skip("this system does not let its users mount a disk")
+    script = Path(__file__).with_name("scripts") / "full_disk.py"
+    subprocess.run([*with_disk, sys.executable, script, ip], check=True, timeout=2 * PATIENCE_S)
 
 
 @needs_root
