@@ -1,7 +1,7 @@
 """An embedding model that two executors keep loaded, and that batches the texts of concurrent callers.
 
 pip install onnxruntime "tokenizers<1" huggingface_hub
-ray-sched up --private --detach
+ray-sched up --detach
 python embeddings.py
 curl -H "Authorization: Bearer $TOKEN" -d '["a good day"]' http://127.0.0.1:8266/functions/embed
 """

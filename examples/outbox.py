@@ -1,7 +1,7 @@
 """A transactional outbox with SQLAlchemy: each committed order gets its job, even if the group is down.
 
     export DATABASE_URL=sqlite:///$PWD/shop.db
-    ray-sched up --private --kvs-path jobs.db --detach
+    ray-sched up --detach
     ray-sched deploy outbox --env DATABASE_URL
     python outbox.py  # once: creates the tables and the schedule
     uvicorn outbox:app

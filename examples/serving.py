@@ -1,7 +1,7 @@
 """A web server for predictions. Each one is a DAG of three functions, which run on the executors.
 
 pip install fastapi uvicorn
-ray-sched up --private --detach
+ray-sched up --detach
 uvicorn serving:app &
 curl "http://127.0.0.1:8000/predict?text=a+good+day"
 """

@@ -1,6 +1,6 @@
 """A web service that keeps a model loaded and streams its tokens. The group is the web server.
 
-ray-sched up --private --detach    # prints a URL with a TOKEN
+ray-sched up --detach    # prints a URL with a TOKEN
 python tokens.py
 curl -N -H "Authorization: Bearer TOKEN" -d '["red"]' http://127.0.0.1:8266/functions/tokens
 """

@@ -3,7 +3,7 @@
 pip install "ray-sched[django]" gunicorn
 export DJANGO_SETTINGS_MODULE=settings
 python manage.py migrate
-ray-sched up --private --kvs-path jobs.db --detach
+ray-sched up --detach
 ray-sched deploy shop.tasks --env DJANGO_SETTINGS_MODULE --setup django:setup
 gunicorn --workers 2 --preload wsgi
 curl -X POST localhost:8000/orders/17/apples
