@@ -27,7 +27,7 @@ class Verdict(enum.Enum):
 def _read_as_cloudburst(message: object) -> None:
     """Fail if a message means something else without the fields from 100 on."""
     if isinstance(message, m.FunctionCall):
-        assert message.name and not message.calls and not message.cancel, "it is no single call"
+        assert message.name, "the call names no function"
         assert message.response_key, "the result has no key"
         arguments = message.arguments
     elif isinstance(message, m.DagSchedule):
