@@ -221,7 +221,7 @@ def test_calls_and_the_state_of_a_group(started: list[str]) -> None:
     status = status_of()
     assert set(status) == {
         *("group", "actors", "executors", "dags", "functions"),
-        *("reservations", "supply", "demand", "missing_pins", "counts", "queue", "programs", "retries"),
+        *("reservations", "supply", "missing_pins", "counts", "queue", "programs", "retries"),
         *("results", "limits", "locks", "members", "pauses", "caches", "nodes", "outliers"),
     }
     assert set(status["actors"]) == {*parts[1:], f"executor-{HOST}-1"}
