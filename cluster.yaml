@@ -62,6 +62,7 @@ available_node_types:
     min_workers: 0
     max_workers: 2
     resources: {CPU: 4, GPU: 1}
+    labels: {ray-sched/reserved-for: gpu}  # a backlog of other kinds does not launch these nodes
     node_config:
       ImageId: UBUNTU_GPU  # includes the GPU driver
       InstanceType: g4dn.xlarge

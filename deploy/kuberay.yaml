@@ -118,6 +118,7 @@ spec:
       replicas: 0
       minReplicas: 0
       maxReplicas: 2
+      labels: {ray-sched/reserved-for: gpu}  # a backlog of other kinds does not launch these pods
       rayStartParams:
         num-gpus: "1"
       template:

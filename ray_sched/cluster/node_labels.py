@@ -11,10 +11,23 @@ import zlib
 from collections.abc import Mapping
 from typing import Any, Final
 
+from ray_sched.config import KindConfig
+
+RESERVED_FOR: Final = "ray-sched/reserved-for"
+"""A node that has this label with the value `gpu` gets only executors with GPUs."""
 OFFERED: Final = "RAY_SCHED_LABEL_RESOURCES"
 """The variable of the head node that lists the resources which some node type has."""
 SHARE: Final = 0.001
 """What an executor asks for. A node has 1."""
+
+
+def selector_of(kind: KindConfig) -> dict[str, Any]:
+    """Return the rules for the labels of a kind's nodes.
+
+    Ray's autoscalers launch GPU nodes for any actor once the other node types are at their maximum:
+    https://github.com/ray-project/ray/pull/31202
+    """
+    return dict(kind.labels) if kind.num_gpus else {RESERVED_FOR: "!gpu", **kind.labels}
 
 
 def matches(labels: Mapping[str, Any], selector: Mapping[str, Any]) -> bool:

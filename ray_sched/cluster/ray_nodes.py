@@ -63,7 +63,7 @@ def options_of(kind: KindConfig, is_own_cluster: bool) -> dict[str, Any]:
         "num_cpus": 0 if is_own_cluster else kind.num_cpus,
         "num_gpus": kind.num_gpus,
         "memory": kind.memory,
-        "label_selector": dict(kind.labels),
+        "label_selector": dict(kind.labels) if is_own_cluster else node_labels.selector_of(kind),
         "resources": {} if is_own_cluster else _label_resources(kind),
         "runtime_env": environment,
     }
@@ -72,7 +72,7 @@ def options_of(kind: KindConfig, is_own_cluster: bool) -> dict[str, Any]:
 
 def _label_resources(kind: KindConfig) -> dict[str, float]:
     """Return the resource with which the autoscaler chooses a node type that has a kind's labels."""
-    resource = node_labels.resource_of(kind.labels)
+    resource = node_labels.resource_of(node_labels.selector_of(kind))
     if not node_labels.is_offered(resource):
         return {}
     # A node that was started by hand has only the labels, and must get executors, too.
@@ -103,7 +103,7 @@ def suitable_nodes(kind: KindConfig, is_own_cluster: bool) -> dict[str, dict[str
     return {
         node["NodeID"]: node["Resources"]
         for node in living_nodes()
-        if node_labels.matches(node["Labels"], kind.labels)
+        if node_labels.matches(node["Labels"], node_labels.selector_of(kind))
         and all(node["Resources"].get(name, 0) >= amount for name, amount in needs.items())
     }
 

@@ -1,4 +1,4 @@
-"""Ray's real autoscaler with the file that a head node gives it, and with fake machines."""
+"""Ray's real autoscalers with our cluster files, and with fake machines."""
 
 from __future__ import annotations
 
@@ -13,10 +13,15 @@ from unittest import mock
 import pytest
 import yaml
 from ray.autoscaler._private import autoscaler
+from ray.autoscaler._private.kuberay.autoscaling_config import _derive_autoscaling_config_from_ray_cr
 from ray.autoscaler._private.load_metrics import LoadMetrics
 from ray.autoscaler._private.util import prepare_config
 from ray.autoscaler.node_provider import NodeProvider
 from ray.autoscaler.tags import TAG_RAY_NODE_KIND, TAG_RAY_NODE_STATUS, TAG_RAY_USER_NODE_TYPE
+from ray.autoscaler.v2.instance_manager.config import AutoscalingConfig
+from ray.autoscaler.v2.scheduler import ResourceDemandScheduler, SchedulingRequest
+from ray.autoscaler.v2.utils import ResourceRequestUtil
+from ray.core.generated.common_pb2 import LABEL_OPERATOR_IN, LABEL_OPERATOR_NOT_IN
 
 from ray_sched.cli.node import running
 from ray_sched.cli.node.ray_command import RayCommand
@@ -25,8 +30,14 @@ from ray_sched.cluster.launch import config_loading
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # Ray leaves files open
 
+ROOT = Path(__file__).parents[2]
 KINDS = {"fast": {"labels": {"disk": "in(ssd,nvme)"}}, "other": {"labels": {"disk": "tape"}}}
-CONFIG = config_loading.load({"executor": {"kinds": KINDS}}, {}, {})
+SHIPPED = yaml.safe_load((ROOT / "deploy/group.yaml").read_text())["executor"]["kinds"]
+CONFIG = config_loading.load({"executor": {"kinds": KINDS | SHIPPED | {"wide": {"num_cpus": 2}}}}, {}, {})
+each_backlog = pytest.mark.parametrize(
+    ("kind", "gpu_nodes", "nodes"), [("cpu", 0, 8), ("wide", 0, 8), ("gpu", 2, 1)]
+)
+"""The kind of which 100 executors are wanted, and the nodes with and without a GPU that the cluster gets."""
 
 
 class FakeCloud(NodeProvider):
@@ -56,7 +67,7 @@ class FakeCloud(NodeProvider):
 
 class AutoscaledHead:
     def __init__(self, folder: Path) -> None:
-        shipped = yaml.safe_load((Path(__file__).parents[2] / "cluster.yaml").read_text())
+        shipped = yaml.safe_load((ROOT / "cluster.yaml").read_text())
         self.cluster = prepare_config(shipped | {"file_mounts": {}})
         self.cluster["provider"] |= {
             "type": "fake",  # nothing may reach AWS
@@ -118,11 +129,53 @@ def test_a_changed_cluster_file_terminates_workers_only_after_the_restart(
     assert head.cloud.terminated == ["executor-1"]
 
 
+def bundle_of(options: dict[str, Any]) -> dict[str, float]:
+    """Return the resources that the autoscaler sees for an actor with these options."""
+    gpus = {"GPU": options["num_gpus"]} if "num_gpus" in options else {}
+    return {"CPU": options["num_cpus"], **gpus, **options.get("resources", {})}
+
+
+@each_backlog
+def test_on_aws_only_a_kind_with_gpus_launches_gpu_nodes(
+    head: AutoscaledHead, kind: str, gpu_nodes: int, nodes: int
+) -> None:
+    head.cluster["upscaling_speed"] = 1000  # otherwise it waits for the fake machines to join
+    scaler = head.start()
+    options = ray_nodes.options_of(CONFIG.kinds[kind], is_own_cluster=False)
+    scaler.load_metrics.waiting_bundles = [bundle_of(options)] * 100
+    scaler.update()
+    types = [tags[TAG_RAY_USER_NODE_TYPE] for tags in head.cloud.machines.values()]
+    assert (types.count("gpu_executor"), types.count("executor")) == (gpu_nodes, nodes)
+
+
+@each_backlog
+def test_on_kubernetes_only_a_kind_with_gpus_launches_gpu_pods(kind: str, gpu_nodes: int, nodes: int) -> None:
+    cluster, *_ = yaml.safe_load_all((ROOT / "deploy/kuberay.yaml").read_text())
+    cluster["metadata"]["namespace"] = "default"
+    config = AutoscalingConfig(_derive_autoscaling_config_from_ray_cr(cluster), skip_content_hash=True)
+    options = ray_nodes.options_of(CONFIG.kinds[kind], is_own_cluster=False)
+    selector = [
+        (name, LABEL_OPERATOR_NOT_IN if rule.startswith("!") else LABEL_OPERATOR_IN, [rule.removeprefix("!")])
+        for name, rule in options.get("label_selector", {}).items()
+    ]
+    executor = ResourceRequestUtil.make(bundle_of(options), label_selectors=[selector] if selector else None)
+    request = SchedulingRequest(
+        disable_launch_config_check=True,
+        node_type_configs=config.get_node_type_configs(),
+        max_num_nodes=config.get_max_num_nodes(),
+        resource_requests=ResourceRequestUtil.group_by_count([executor] * 100),
+    )
+    launched = {
+        each.instance_type: each.count for each in ResourceDemandScheduler().schedule(request).to_launch
+    }
+    assert (launched.get("gpu-executor", 0), launched["executor"]) == (gpu_nodes, nodes)
+
+
 def test_a_kind_gets_a_node_of_the_type_with_its_labels(head: AutoscaledHead) -> None:
     head.types["ssd"] = head.types["executor"] | {"min_workers": 0, "labels": {"disk": "ssd"}}
     scaler = head.start()
     options = ray_nodes.options_of(CONFIG.kinds["fast"], is_own_cluster=False)
-    scaler.load_metrics.waiting_bundles = [{"CPU": options["num_cpus"], **options.get("resources", {})}] * 4
+    scaler.load_metrics.waiting_bundles = [bundle_of(options)] * 4
     scaler.update()
     scaler.update()
     assert [*head.cloud.machines] == ["scheduler-0", "executor-1", "ssd-2"]

@@ -281,6 +281,7 @@ RAY_CLUSTER = fields(
             replicas="integer",
             minReplicas="integer",
             maxReplicas="integer",
+            labels=TEXTS,
             rayStartParams=TEXTS,
             template=POD,
         )

@@ -222,12 +222,15 @@ def _copy_cluster_file(original: str, copy: Path, config: Config) -> dict[str, s
 
 def _add_label_resources(cluster: dict[str, Any], config: Config) -> set[str]:
     types = cluster.get("available_node_types", {})
+    selectors = {
+        node_labels.resource_of(each): each for each in map(node_labels.selector_of, config.kinds.values())
+    }
     added = [
-        (name, node_labels.resource_of(kind.labels))
+        (name, resource)
         for name, node_type in types.items()
         if name != cluster.get("head_node_type")
-        for kind in config.kinds.values()
-        if kind.labels and node_labels.matches(node_type.get("labels", {}), kind.labels)
+        for resource, selector in selectors.items()
+        if selector and node_labels.matches(node_type.get("labels", {}), selector)
     ]
     for name, resource in added:
         types[name]["resources"] = {**types[name].get("resources", {}), resource: 1}
