@@ -17,7 +17,8 @@ ROOT = Path(__file__).parents[2]
 LOCKS = sorted((ROOT / "requirements").glob("*.txt"))
 DECLARED = [Requirement(line) for line in requires("ray-sched") or []]
 FOR_USERS = ("arrays", "dask", "traces")
-DATA = {"tzdata"}
+DATED = {"dask", "distributed", "tzdata"}
+"""A bound on a date would downgrade these packages each January."""
 INSTALLING = "\n".join(
     file.read_text()
     for file in (
@@ -75,14 +76,14 @@ def test_every_dependency_has_an_upper_bound_that_the_locked_version_reaches() -
     found = locked("packages") | locked("dev")  # tests import pandas from outside their environment
     for each in DECLARED:
         bounds = {spec.operator: spec.version for spec in each.specifier}
-        if each.extras or "==" in bounds or each.name in DATA:
+        if each.extras or "==" in bounds or each.name in DATED:
             continue
         newest = release(found[each.name.lower()])[: len(release(bounds["<"]))]
         assert bounds["<"] == upper(".".join(map(str, newest))), each
 
 
-def test_data_has_no_upper_bound() -> None:
-    assert {spec.operator for each in DECLARED if each.name in DATA for spec in each.specifier} == {">="}
+def test_a_version_that_is_a_date_has_no_upper_bound() -> None:
+    assert {spec.operator for each in DECLARED if each.name in DATED for spec in each.specifier} == {">="}
 
 
 def test_the_lowest_versions_that_are_tested_are_the_lower_bounds() -> None:
