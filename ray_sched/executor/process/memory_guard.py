@@ -42,6 +42,8 @@ END_S = 10.0
 DYING_S = 1.0
 """If an executor ends within this time after a kill by the kernel, it counts as the killed process."""
 RESTART_S = 5.0
+NO_LIMIT = 2**60
+"""Version 1 of control groups shows a larger number instead of "max"."""
 
 ControlGroup = tuple[str, ...]
 """The path of a memory control group, as its parts."""
@@ -53,6 +55,15 @@ class FreeMemory(NamedTuple):
     total: int
     group: ControlGroup | None = None
     """The control group that has this limit; None for the machine."""
+
+
+class Limit(NamedTuple):
+    """A memory limit of a control group."""
+
+    total: int
+    group: ControlGroup
+    folder: str
+    is_first_version: bool
 
 
 def register(path: os.PathLike[str]) -> str:
@@ -84,7 +95,6 @@ class Guard:
         self._folder = folder
         self._root = root
         self._own_group = _group_of(root, "self")
-        self._limits = [*_limits(root)]
         self._used: dict[str, int] = {}
         """By file: how much each executor of this control group used at the last check."""
         self._kernel_kills = _kernel_kills(root)
@@ -107,12 +117,11 @@ class Guard:
         """Return the free memory of the machine or of the control group that has least left."""
         machine = _table(f"{self._root}/proc/meminfo")
         found = [FreeMemory(1024 * machine["MemAvailable"], 1024 * machine["MemTotal"])]
-        for group, total, used, stat, cached in self._limits:
+        for limit in _limits(self._root):  # they change, as with `docker update`
             # A sandbox may show a limit without statistics. The file cache would then count as used.
             with suppress(OSError):
-                sizes = _table(stat)
-                reclaimable = sum(sizes.get(name, 0) for name in cached)
-                found.append(FreeMemory(total - _number(used) + reclaimable, total, group))
+                used = _used_of(limit, 1024 * machine.get("SReclaimable", 0))
+                found.append(FreeMemory(limit.total - used, limit.total, limit.group))
         usable = [FreeMemory(free - _reserve_of(total), total, group) for free, total, group in found]
         return min(usable, key=lambda each: each.left)
 
@@ -206,34 +215,47 @@ def _own_group_id() -> str:
     return f"{zlib.crc32(os.fsencode('/'.join([namespace, *_group_of('/', 'self')]))):08x}"
 
 
-def _limits(root: str) -> Iterator[tuple[ControlGroup, int, str, str, tuple[str, ...]]]:
-    """Yield each memory limit of this process.
-
-    A limit consists of its control group, its bytes, the file with the usage, the file with the statistics,
-    and the names of the statistics that the kernel can free.
-    """
+def _limits(root: str) -> Iterator[Limit]:
+    """Yield each memory limit of this process."""
     try:
         is_first_version, group = _membership(root, "self")
     except OSError:  # a kernel without control groups
         return
-    if is_first_version:
-        mount, used, limits = "sys/fs/cgroup/memory", "memory.usage_in_bytes", ["memory.limit_in_bytes"]
-        cached: tuple[str, ...] = ("total_inactive_file", "total_active_file")
-    else:  # above memory.high, the kernel almost stops all processes of the group
-        mount, used, limits = "sys/fs/cgroup", "memory.current", ["memory.max", "memory.high"]
-        cached = ("inactive_file", "active_file", "slab_reclaimable")
+    mount = "sys/fs/cgroup/memory" if is_first_version else "sys/fs/cgroup"
+    # Above memory.high, the kernel almost stops all processes of the group.
+    files = ["memory.limit_in_bytes"] if is_first_version else ["memory.max", "memory.high"]
     for depth in range(len(group) + 1):  # in a container, only the first folder may exist
         folder = "/".join([root, mount, *group[:depth]])
-        for name in limits:
+        totals = []
+        for name in files:
             with suppress(OSError, ValueError):  # there is none, or it is "max"
-                limit = _number(f"{folder}/{name}")
-                if limit < 2**60:
-                    yield group[:depth], limit, f"{folder}/{used}", f"{folder}/memory.stat", cached
+                totals.append(_number(f"{folder}/{name}"))
+        if is_first_version:  # this includes the parents that a container cannot see, as on ECS
+            with suppress(OSError, KeyError):
+                totals.append(_table(f"{folder}/memory.stat")["hierarchical_memory_limit"])
+        if (total := min(totals, default=NO_LIMIT)) < NO_LIMIT:
+            yield Limit(total, group[:depth], folder, is_first_version)
 
 
-def usable_memory() -> int:
+def _used_of(limit: Limit, reclaimable_on_machine: int) -> int:
+    """Return the bytes that count against a limit, without those that the kernel can free. Raises OSError.
+
+    Version 1 does not say how much of a group's kernel memory is cache, such as directory entries. It is at
+    most `reclaimable_on_machine`.
+    """
+    sizes = _table(f"{limit.folder}/memory.stat")
+    if not limit.is_first_version:
+        cached = sum(sizes.get(name, 0) for name in ("inactive_file", "active_file", "slab_reclaimable"))
+        return _number(f"{limit.folder}/memory.current") - cached
+    cached = sizes.get("total_inactive_file", 0) + sizes.get("total_active_file", 0)
+    with suppress(OSError):  # the kernel may not count its own memory
+        cached += min(_number(f"{limit.folder}/memory.kmem.usage_in_bytes"), reclaimable_on_machine)
+    return _number(f"{limit.folder}/memory.usage_in_bytes") - cached
+
+
+def usable_memory(root: str = "/") -> int:
     """Return the bytes of the machine, or the lowest limit of this process's control groups."""
-    return min([1024 * _table("/proc/meminfo")["MemTotal"], *(limit for _, limit, *_ in _limits("/"))])
+    return min([1024 * _table(f"{root}/proc/meminfo")["MemTotal"], *(limit.total for limit in _limits(root))])
 
 
 def spare_memory(cores: int) -> int:

@@ -54,6 +54,19 @@ IN_CONTAINER = {
     "sys/fs/cgroup/memory/memory.usage_in_bytes": f"{6 * GIB}\n",
     "sys/fs/cgroup/memory/memory.stat": f"inactive_file 0\ntotal_inactive_file {GIB}\ntotal_active_file 0\n",
 }
+BELOW_HIDDEN_PARENT = {
+    **IN_CONTAINER,
+    "sys/fs/cgroup/memory/memory.limit_in_bytes": "9223372036854771712\n",
+    "sys/fs/cgroup/memory/memory.stat": f"hierarchical_memory_limit {10 * GIB}\ntotal_active_file {GIB}\n",
+}
+
+
+def with_kernel_memory(reclaimable_on_machine: int) -> dict[str, str]:
+    return {
+        **IN_CONTAINER,
+        "sys/fs/cgroup/memory/memory.kmem.usage_in_bytes": f"{3 * GIB}\n",
+        "proc/meminfo": f"{MACHINE['proc/meminfo']}SReclaimable: {reclaimable_on_machine // 1024} kB\n",
+    }
 
 
 def play(root: Path, files: dict[str, str]) -> None:
@@ -70,9 +83,22 @@ def play(root: Path, files: dict[str, str]) -> None:
         (NEW, "0", 6.5, 10),
         (HIGH, "0", 4.6, 8),
         (IN_CONTAINER, "0", 4.5, 10),
+        (BELOW_HIDDEN_PARENT, "0", 4.5, 10),
+        (with_kernel_memory(5 * GIB), "0", 7.5, 10),
+        (with_kernel_memory(GIB), "0", 5.5, 10),
         ({name: text for name, text in IN_CONTAINER.items() if not name.endswith(".stat")}, "0", 31, 64),
     ],
-    ids=["machine", "with Ray's monitor", "version 2", "memory.high", "version 1", "sandbox"],
+    ids=[
+        "machine",
+        "with Ray's monitor",
+        "version 2",
+        "memory.high",
+        "version 1",
+        "hidden parent",
+        "directory entries",
+        "page tables",
+        "sandbox",
+    ],
 )
 def test_the_smallest_limit_counts(
     tmp_path: Path,
@@ -87,6 +113,19 @@ def test_the_smallest_limit_counts(
     play(tmp_path, {**MACHINE, **files})
     found, size, _ = Guard("", str(tmp_path)).free_memory()
     assert (found / GIB, size / GIB) == (pytest.approx(free_memory), total)
+
+
+@pytest.mark.parametrize(
+    ("files", "limit", "none"),
+    [(NEW, "a/memory.max", "max"), (IN_CONTAINER, "memory/memory.limit_in_bytes", 2**63 - 4096)],
+    ids=["version 2", "version 1"],
+)
+def test_the_present_limit_counts(tmp_path: Path, files: dict[str, str], limit: str, none: object) -> None:
+    play(tmp_path, {**MACHINE, **files})
+    guard = Guard("", str(tmp_path))
+    for written, total in [(20 * GIB, 20), (none, 64), (8 * GIB, 8)]:
+        play(tmp_path, {f"sys/fs/cgroup/{limit}": f"{written}\n"})
+        assert guard.free_memory().total == memory_guard.usable_memory(str(tmp_path)) == total * GIB
 
 
 @pytest.mark.parametrize(
