@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from ray.util import metrics as ray_metrics
 
-from ray_sched.cluster import actor_runtime
+from ray_sched.cluster import actor_runtime, ray_internals
 from ray_sched.config import Config
 from ray_sched.observe.metrics import BY_NAME, GAUGE, PREFIX, Sample
 
@@ -51,12 +51,13 @@ class MetricsPublisher:
             self._thread.join(self._stop_timeout_s)
 
     def _run(self) -> None:
-        while not self._stopping.wait(self._period_s):
+        while not self._stopping.is_set():
             try:
                 for sample in self._read():
                     self._publish(sample)
             except Exception:  # metrics must not disturb the actor
                 log.exception("cannot publish the metrics")
+            self._stopping.wait(self._period_s)
 
     def _publish(self, sample: Sample) -> None:
         metric = BY_NAME[sample.name]
@@ -70,7 +71,9 @@ class MetricsPublisher:
             instrument.set(sample.value, tags)
             return
         key = (sample.name, sample.labels)
-        increase = sample.value - self._counted.get(key, 0)
+        if key not in self._counted:  # Prometheus's `increase` ignores the first value of a series
+            ray_internals.export_zero(instrument, tags)
+        increase = sample.value - self._counted.setdefault(key, 0)
         if increase > 0:
             instrument.inc(increase, tags)
             self._counted[key] = sample.value

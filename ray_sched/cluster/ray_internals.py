@@ -127,6 +127,12 @@ def may_add_nodes(needs: Mapping[str, float]) -> bool:
     return True
 
 
+def export_zero(counter: Any, tags: Mapping[str, str]) -> None:
+    """Export a series of a `Counter` before its first event: `inc` rejects 0. Fallback: it starts later."""
+    with _guarded("export a counter at 0"):
+        counter._record(0, tags)
+
+
 def is_in_mode(mode: int) -> bool:
     """Return whether this process is connected in this mode, such as `ray.LOCAL_MODE`. Fallback: False."""
     with _guarded("report its mode"):

@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final, NamedTuple
 
+from ray_sched.wire import cloudburst_pb2 as cb
+
 PREFIX: Final = "ray_sched_"
 COUNTER, GAUGE, HISTOGRAM = "counter", "gauge", "histogram"
 
@@ -128,10 +130,13 @@ class Sample(NamedTuple):
 
 
 def refusals(counts: Mapping[str, int]) -> Iterator[Sample]:
-    """Yield the refused requests among an actor's counts."""
-    for key, number in counts.items():
-        if key.startswith(REFUSED):
-            yield Sample("errors", number, (key.removeprefix(REFUSED),))
+    """Yield the refused requests among an actor's counts, for each error code.
+
+    A series has to exist before its first event, or Prometheus's `increase` misses that event.
+    """
+    for name, code in cb.CloudburstError.items():
+        if code != cb.NO_CLOUDBURST_ERROR:
+            yield Sample("errors", counts.get(REFUSED + name, 0), (name,))
 
 
 class Histogram:

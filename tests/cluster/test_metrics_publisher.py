@@ -95,6 +95,22 @@ def shown() -> dict[str, float]:
     return found
 
 
+def test_counters_start_at_zero(group: Group) -> None:
+    """Prometheus's `increase` would miss the events before the first scrape of a series."""
+    unused = [
+        ("errors_total", {"kind": "NO_RESOURCES"}),
+        ("errors_total", {"kind": "failed"}),
+        ("gossip_updates_total", {"direction": "taken"}),
+        ("stage_seconds_total", {"stage": "pin", "le": "5e-05"}),
+    ]
+    eventually(
+        lambda: {value(scrape(), name, **labels) for name, labels in unused} == {0},
+        "all are 0",
+        WAIT_S,
+        scrape,
+    )
+
+
 def test_the_endpoint_has_every_metric_with_the_right_value(group: Group) -> None:
     with ray_sched.connect(CONFIG.host) as client, closing(Pusher()) as peer:
         peer.push(ports.tcp(CONFIG.host, ports.SCHEDULER_UPDATE), b"")
