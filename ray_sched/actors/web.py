@@ -10,6 +10,7 @@ from typing import Any
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_process import freeze_loaded_objects, prepare_process, run_or_exit
 from ray_sched.config import Config
+from ray_sched.runtime import spans
 
 
 class WebActor:
@@ -51,6 +52,7 @@ class WebActor:
         self._server.should_exit = True
         self._thread.join(self._timeout_s)
         self._calls.close()
+        spans.flush()
 
     def _run(self) -> None:
         async def serve() -> None:  # no method: Ray would take the class for an async actor

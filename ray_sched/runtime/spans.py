@@ -1,7 +1,8 @@
 """OpenTelemetry spans of calls, where opentelemetry-api is installed and a tracer provider is set.
 
-A call carries its span's context to the executor, as W3C's `traceparent`, a space, and the time when it was
-sent in nanoseconds of Unix time.
+A call carries the headers of OpenTelemetry's propagators to the executor. This *trace context* has three
+parts, with spaces between them: W3C's `traceparent`, the time when the call was sent in nanoseconds of Unix
+time, and the other headers as a query string, if there are any.
 """
 
 from __future__ import annotations
@@ -9,13 +10,24 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from urllib.parse import parse_qsl, quote, urlencode
 
 from ray_sched.runtime.remote_errors import title
+from ray_sched.wire.sizes import MAX_NAME_BYTES
 
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
+
+F = TypeVar("F", bound=Future[Any])
+
+_W3C_HEADERS: Final = "traceparent", "tracestate", "baggage"
+_SAFE: Final = "=,;:@/*"
+"""These characters are frequent in the headers, and need no escape."""
 _NAME: Final = "ray_sched"
 _HAS_VARIABLE: Final = "OTEL_PYTHON_TRACER_PROVIDER" in os.environ
 OnError = Callable[[BaseException], None]
@@ -37,24 +49,52 @@ def are_on() -> bool:
     return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
-def of_call(what: str, future: Future[Any]) -> str:
+def flush() -> None:
+    """Export the spans that have ended. Ray kills an actor's process, so no exit hook does that."""
+    if are_on():
+        from opentelemetry import trace
+
+        getattr(trace.get_tracer_provider(), "force_flush", lambda: None)()  # only an SDK's provider has it
+
+
+def of_call(what: str, future: F, error_of: Callable[[F], BaseException | None]) -> str:
     """Start the span of a call, which ends with its future. Return the trace context to send with it.
 
     Returns "" if tracing is off, as with OTEL_SDK_DISABLED.
     """
-    from opentelemetry import trace
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+    from opentelemetry import propagate, trace
 
     span = trace.get_tracer(_NAME).start_span(f"call {what}", kind=trace.SpanKind.CLIENT)
-    future.add_done_callback(lambda _: span.end())
-    carrier: dict[str, str] = {}
-    TraceContextTextMapPropagator().inject(carrier, trace.set_span_in_context(span))
-    return carried(carrier["traceparent"]) if carrier else ""
+
+    def end(done: Any) -> None:
+        if not done.cancelled() and (error := error_of(done)) is not None:
+            _record(span, error)
+        span.end()
+
+    future.add_done_callback(end)
+    headers: dict[str, str] = {}
+    propagate.inject(headers, trace.set_span_in_context(span))
+    return _carried(headers)
 
 
-def carried(traceparent: str) -> str:
-    """Return the trace context to send with a call: `traceparent` and the current time."""
-    return f"{traceparent} {time.time_ns()}"
+def of_request(headers: Mapping[str, str]) -> str:
+    """Return the trace context for the call of an HTTP request; "" if the request has none."""
+    if "traceparent" not in headers:
+        return ""
+    return _carried({name: headers[name] for name in _W3C_HEADERS if name in headers})
+
+
+def _carried(headers: dict[str, str]) -> str:
+    """Return the trace context with these headers. While it is too long, the longest one is removed."""
+    while headers:
+        others = urlencode(
+            {name: text for name, text in headers.items() if name != "traceparent"}, safe=_SAFE
+        )
+        context = f"{quote(headers.get('traceparent', ''))} {time.time_ns()} {others}".rstrip()
+        if len(context) <= MAX_NAME_BYTES:
+            return context
+        del headers[max(headers, key=lambda name: len(headers[name]))]
+    return ""
 
 
 def of_run(function: str, context: str, is_first: bool) -> AbstractContextManager[OnError | None]:
@@ -67,19 +107,26 @@ def of_run(function: str, context: str, is_first: bool) -> AbstractContextManage
 
 
 @contextmanager
-def _run(function: str, context: str, is_first: bool) -> Iterator[OnError]:
-    from opentelemetry import trace
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+def _run(function: str, sent: str, is_first: bool) -> Iterator[OnError]:
+    from opentelemetry import context, propagate, trace
 
-    traceparent, _, sent_ns = context.partition(" ")
-    parent = TraceContextTextMapPropagator().extract({"traceparent": traceparent})
+    traceparent, _, rest = sent.partition(" ")
+    sent_ns, _, others = rest.partition(" ")
+    parent = propagate.extract({"traceparent": traceparent, **dict(parse_qsl(others))})
     tracer = trace.get_tracer(_NAME)
-    if is_first and sent_ns.isdecimal():
-        tracer.start_span("queue", parent, start_time=int(sent_ns)).end()
-    with tracer.start_as_current_span(f"run {title(function)}", parent, kind=trace.SpanKind.SERVER) as span:
+    before = context.attach(parent)  # with the caller's baggage
+    try:
+        if is_first and sent_ns.isdecimal():
+            tracer.start_span("queue", start_time=int(sent_ns)).end()
+        with tracer.start_as_current_span(f"run {title(function)}", kind=trace.SpanKind.SERVER) as span:
+            yield partial(_record, span)
+    finally:
+        context.detach(before)
 
-        def on_error(error: BaseException) -> None:
-            span.record_exception(error)
-            span.set_status(trace.StatusCode.ERROR, type(error).__name__)
 
-        yield on_error
+def _record(span: Span, error: BaseException) -> None:
+    from opentelemetry.trace import StatusCode
+
+    span.record_exception(error)
+    span.set_attribute("error.type", type(error).__name__)
+    span.set_status(StatusCode.ERROR, type(error).__name__)

@@ -164,8 +164,7 @@ class _Pages:
         declared = await self._calls.options_of(call.name) if is_function else DEFAULTS
         options = _options(request, declared, reader.own_parameters)
         del reader  # no variable may keep the body while the request waits
-        if traceparent := headers.get("traceparent", ""):
-            traceparent = spans.carried(traceparent)
+        traceparent = spans.of_request(headers)
         if waits:
             return await self._calls.respond(
                 call, bodies, timeout_s, headers.get("accept", ""), options, request.receive, traceparent

@@ -285,6 +285,8 @@ def test_a_call_belongs_to_the_trace_of_the_request() -> None:
     context = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
     response = request("POST", "/functions/f", {**TOKEN, "traceparent": context})
     assert response.headers["traceparent"].startswith(f"{context} ")
+    response = request("POST", "/functions/f", {**TOKEN, "traceparent": context, "tracestate": "a=1,b=2"})
+    assert response.headers["traceparent"].endswith(" tracestate=a=1,b=2")
 
 
 def test_metrics_of_several_actors_are_added_up() -> None:

@@ -33,6 +33,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.errors import CallCancelledError, InvalidArgumentError
 from ray_sched.runtime import nesting, spans
+from ray_sched.serialization.values import may_be_error
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -95,7 +96,7 @@ class Submitter:
         if items is not None:
             self._add_stream(call, items)
         if spans.are_on() and not has_span:
-            call.change_header(traceparent=spans.of_call(future.what, future))
+            call.change_header(traceparent=spans.of_call(future.what, future, _error_of))
         if self._client.shows_prints:
             call.context = copy_context()
         if nesting.home is not None or nesting.local_hosts:
@@ -215,3 +216,9 @@ class Submitter:
         serialized = given.SerializeToString()
         call.future.argument_bytes = len(serialized) + call.dependencies.weight
         return serialized
+
+
+def _error_of(done: Future[Any]) -> BaseException | None:
+    """Return the error of a call without fetching its result. The scheduler sends errors in its answers."""
+    is_fine = done.at_hand is not None and not may_be_error(done.at_hand)
+    return None if is_fine or done.is_in_store or done.large is not None else done.exception()

@@ -152,12 +152,13 @@ class _Group:
 
     def stop(self) -> None:
         from ray_sched.cluster.launch.supervisor import KILL
+        from ray_sched.runtime import spans
 
         process = self._supervisor
         if os.getpid() != self._pid or self._events.closed:
             return
         config = self._config
-        if config.kvs.path or not self._is_last:
+        if config.kvs.path or not self._is_last or spans.are_on():  # the actors have something to save
             process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(config.stop_timeout_s)

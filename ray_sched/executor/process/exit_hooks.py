@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from ray_sched.import_log import working_directory
-from ray_sched.runtime import nesting
+from ray_sched.runtime import nesting, spans
 from ray_sched.runtime.remote_errors import kind_of
 from ray_sched.serialization import own_modules
 
@@ -63,6 +63,7 @@ class ExitHooks:
             unregister_in_python(function)
 
         self._add(logging.shutdown, logging.shutdown)  # it flushes the user's handlers
+        self._add(spans.flush, spans.flush)  # `opentelemetry-instrument` has registered its hook before
         vars(atexit).update(register=register, unregister=unregister)
 
     def _add(self, function: Callable[..., object], call: Callable[[], object]) -> None:
