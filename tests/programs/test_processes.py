@@ -103,3 +103,13 @@ def test_signals(program: Program) -> None:
     """Functions do not run in the main thread, but their processes do, and get signals as usual."""
     program.copy(SCRIPTS / "processes/signals.py")
     assert program.run() == "True\nTrue True\n"
+
+
+def test_functions_leave_no_zombies(program: Program) -> None:
+    program.copy(SCRIPTS / "processes/zombies.py")
+    assert program.run() == "reaped\n"
+
+
+def test_a_function_that_uses_ray_keeps_its_executor(program: Program) -> None:
+    program.copy(SCRIPTS / "processes/with_ray.py")
+    assert program.run() == "True\nTrue\nTypeError\nTrue\n"

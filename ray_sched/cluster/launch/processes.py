@@ -118,15 +118,15 @@ def end(mark: str, grace_s: float) -> None:
     while remaining := marked(mark):
         if time.monotonic() > deadline:
             send_signal(remaining, signal.SIGKILL)
-        _reap()
+        reap()
         time.sleep(_POLL_S)
     # An exiting process has no environment, and so no mark, but may still hold ports: wait for all of them.
     exiting, deadline = _exiting(), time.monotonic() + _EXIT_S
     while exiting and time.monotonic() < deadline:
-        _reap()
+        reap()
         time.sleep(_POLL_S)
         exiting &= _exiting()
-    _reap()
+    reap()
 
 
 def _exiting() -> set[tuple[int, int]]:
@@ -147,7 +147,8 @@ def _stat(process: Path) -> list[str]:
     return (process / "stat").read_text().rpartition(")")[2].split()
 
 
-def _reap() -> None:
+def reap() -> None:
+    """Remove the zombies among the children of this process, such as adopted orphans."""
     with contextlib.suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass

@@ -269,6 +269,7 @@ def _run(
                 # An exception that a signal handler raises within a destructor is lost. So look again.
                 time.sleep(1.0)
                 _limit_log(running_groups.log_file(config.host))
+                processes.reap()
                 check_ray()
         except KeyboardInterrupt:
             pass
