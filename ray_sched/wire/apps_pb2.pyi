@@ -46,20 +46,42 @@ class ReleaseSettings(_message.Message):
     def __init__(self, modules: _Optional[_Iterable[str]] = ..., setup: _Optional[str] = ..., env: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., min_executors: _Optional[int] = ..., max_executors: _Optional[int] = ..., max_calls: _Optional[int] = ..., max_memory: _Optional[int] = ..., timeout_s: _Optional[float] = ..., around: _Optional[str] = ..., django: _Optional[str] = ..., is_draft: bool = ..., requirements: _Optional[_Iterable[str]] = ..., threads: _Optional[int] = ...) -> None: ...
 
 class DeployedFunction(_message.Message):
-    __slots__ = ("name", "signature", "options", "batch_size", "batch_wait_s", "replicas")
+    __slots__ = ("name", "signature", "options", "batch_size", "batch_wait_s", "replicas", "schedules", "queue")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     OPTIONS_FIELD_NUMBER: _ClassVar[int]
     BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
     BATCH_WAIT_S_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULES_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
     name: str
     signature: str
     options: bytes
     batch_size: int
     batch_wait_s: float
     replicas: int
-    def __init__(self, name: _Optional[str] = ..., signature: _Optional[str] = ..., options: _Optional[bytes] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ...) -> None: ...
+    schedules: _containers.RepeatedScalarFieldContainer[bytes]
+    queue: str
+    def __init__(self, name: _Optional[str] = ..., signature: _Optional[str] = ..., options: _Optional[bytes] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ..., schedules: _Optional[_Iterable[bytes]] = ..., queue: _Optional[str] = ...) -> None: ...
+
+class PackageLock(_message.Message):
+    __slots__ = ("lines", "python", "of_kind")
+    LINES_FIELD_NUMBER: _ClassVar[int]
+    PYTHON_FIELD_NUMBER: _ClassVar[int]
+    OF_KIND_FIELD_NUMBER: _ClassVar[int]
+    lines: _containers.RepeatedScalarFieldContainer[str]
+    python: str
+    of_kind: str
+    def __init__(self, lines: _Optional[_Iterable[str]] = ..., python: _Optional[str] = ..., of_kind: _Optional[str] = ...) -> None: ...
+
+class DjangoQueue(_message.Message):
+    __slots__ = ("options", "limit")
+    OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    options: bytes
+    limit: bytes
+    def __init__(self, options: _Optional[bytes] = ..., limit: _Optional[bytes] = ...) -> None: ...
 
 class DjangoDatabase(_message.Message):
     __slots__ = ("alias", "address", "identity", "error", "lacks_outbox")
@@ -76,16 +98,27 @@ class DjangoDatabase(_message.Message):
     def __init__(self, alias: _Optional[str] = ..., address: _Optional[str] = ..., identity: _Optional[str] = ..., error: _Optional[str] = ..., lacks_outbox: bool = ...) -> None: ...
 
 class DjangoProject(_message.Message):
-    __slots__ = ("databases", "queues", "has_outbox", "outbox_error")
+    __slots__ = ("databases", "queues", "has_outbox", "outbox_error", "queue_settings", "time_zone")
+    class QueueSettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: DjangoQueue
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[DjangoQueue, _Mapping]] = ...) -> None: ...
     DATABASES_FIELD_NUMBER: _ClassVar[int]
     QUEUES_FIELD_NUMBER: _ClassVar[int]
     HAS_OUTBOX_FIELD_NUMBER: _ClassVar[int]
     OUTBOX_ERROR_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
     databases: _containers.RepeatedCompositeFieldContainer[DjangoDatabase]
     queues: _containers.RepeatedScalarFieldContainer[str]
     has_outbox: bool
     outbox_error: str
-    def __init__(self, databases: _Optional[_Iterable[_Union[DjangoDatabase, _Mapping]]] = ..., queues: _Optional[_Iterable[str]] = ..., has_outbox: bool = ..., outbox_error: _Optional[str] = ...) -> None: ...
+    queue_settings: _containers.MessageMap[str, DjangoQueue]
+    time_zone: str
+    def __init__(self, databases: _Optional[_Iterable[_Union[DjangoDatabase, _Mapping]]] = ..., queues: _Optional[_Iterable[str]] = ..., has_outbox: bool = ..., outbox_error: _Optional[str] = ..., queue_settings: _Optional[_Mapping[str, DjangoQueue]] = ..., time_zone: _Optional[str] = ...) -> None: ...
 
 class ReleaseFiles(_message.Message):
     __slots__ = ("folder", "identity", "files", "links", "folders", "roots", "environments", "path", "package_path", "python")
@@ -156,7 +189,7 @@ class FilesOffer(_message.Message):
     def __init__(self, files: _Optional[str] = ..., until: _Optional[float] = ...) -> None: ...
 
 class AppRelease(_message.Message):
-    __slots__ = ("app", "number", "state", "settings", "files", "request", "created_at", "previous", "copy_of", "functions", "error", "is_removed", "django", "executors", "note", "packages")
+    __slots__ = ("app", "number", "state", "settings", "files", "request", "created_at", "previous", "copy_of", "functions", "error", "is_removed", "django", "lock", "is_forced", "executors", "note", "packages")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         STARTING: _ClassVar[AppRelease.State]
@@ -182,6 +215,8 @@ class AppRelease(_message.Message):
     ERROR_FIELD_NUMBER: _ClassVar[int]
     IS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     DJANGO_FIELD_NUMBER: _ClassVar[int]
+    LOCK_FIELD_NUMBER: _ClassVar[int]
+    IS_FORCED_FIELD_NUMBER: _ClassVar[int]
     EXECUTORS_FIELD_NUMBER: _ClassVar[int]
     NOTE_FIELD_NUMBER: _ClassVar[int]
     PACKAGES_FIELD_NUMBER: _ClassVar[int]
@@ -198,10 +233,12 @@ class AppRelease(_message.Message):
     error: str
     is_removed: bool
     django: DjangoProject
+    lock: PackageLock
+    is_forced: bool
     executors: int
     note: str
     packages: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, app: _Optional[str] = ..., number: _Optional[int] = ..., state: _Optional[_Union[AppRelease.State, str]] = ..., settings: _Optional[_Union[ReleaseSettings, _Mapping]] = ..., files: _Optional[str] = ..., request: _Optional[str] = ..., created_at: _Optional[float] = ..., previous: _Optional[int] = ..., copy_of: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[DeployedFunction, _Mapping]]] = ..., error: _Optional[str] = ..., is_removed: bool = ..., django: _Optional[_Union[DjangoProject, _Mapping]] = ..., executors: _Optional[int] = ..., note: _Optional[str] = ..., packages: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, app: _Optional[str] = ..., number: _Optional[int] = ..., state: _Optional[_Union[AppRelease.State, str]] = ..., settings: _Optional[_Union[ReleaseSettings, _Mapping]] = ..., files: _Optional[str] = ..., request: _Optional[str] = ..., created_at: _Optional[float] = ..., previous: _Optional[int] = ..., copy_of: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[DeployedFunction, _Mapping]]] = ..., error: _Optional[str] = ..., is_removed: bool = ..., django: _Optional[_Union[DjangoProject, _Mapping]] = ..., lock: _Optional[_Union[PackageLock, _Mapping]] = ..., is_forced: bool = ..., executors: _Optional[int] = ..., note: _Optional[str] = ..., packages: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class AppReleases(_message.Message):
     __slots__ = ("releases", "offers", "pieces", "stored")
@@ -216,7 +253,7 @@ class AppReleases(_message.Message):
     def __init__(self, releases: _Optional[_Iterable[_Union[AppRelease, _Mapping]]] = ..., offers: _Optional[_Iterable[_Union[FilesOffer, _Mapping]]] = ..., pieces: _Optional[str] = ..., stored: _Optional[bytes] = ...) -> None: ...
 
 class AppRequest(_message.Message):
-    __slots__ = ("action", "name", "id", "settings", "number")
+    __slots__ = ("action", "name", "id", "settings", "number", "is_forced")
     class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         LIST: _ClassVar[AppRequest.Action]
@@ -236,9 +273,11 @@ class AppRequest(_message.Message):
     ID_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
+    IS_FORCED_FIELD_NUMBER: _ClassVar[int]
     action: AppRequest.Action
     name: str
     id: str
     settings: ReleaseSettings
     number: int
-    def __init__(self, action: _Optional[_Union[AppRequest.Action, str]] = ..., name: _Optional[str] = ..., id: _Optional[str] = ..., settings: _Optional[_Union[ReleaseSettings, _Mapping]] = ..., number: _Optional[int] = ...) -> None: ...
+    is_forced: bool
+    def __init__(self, action: _Optional[_Union[AppRequest.Action, str]] = ..., name: _Optional[str] = ..., id: _Optional[str] = ..., settings: _Optional[_Union[ReleaseSettings, _Mapping]] = ..., number: _Optional[int] = ..., is_forced: bool = ...) -> None: ...

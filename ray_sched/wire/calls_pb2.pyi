@@ -197,14 +197,16 @@ class CallHeader(_message.Message):
     def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., takes_own_result: bool = ..., client_id: _Optional[str] = ..., caller_reports: bool = ..., may_move: bool = ..., as_json: bool = ..., is_awaited_over_http: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., link_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., outer: _Optional[_Union[OuterCall, _Mapping]] = ..., stay_bytes: _Optional[int] = ..., has_futures: bool = ..., can_send_values: bool = ..., input_ids: _Optional[_Mapping[str, str]] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., plain_hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., first_hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ..., declared_options: _Optional[_Iterable[str]] = ..., cleared_options: _Optional[_Iterable[str]] = ..., chunk_size: _Optional[int] = ..., generations: _Optional[_Mapping[str, int]] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., queue: _Optional[str] = ..., database: _Optional[bytes] = ..., request_id: _Optional[int] = ..., executor_may_store: bool = ...) -> None: ...
 
 class OuterCall(_message.Message):
-    __slots__ = ("ip", "tid", "priority")
+    __slots__ = ("ip", "tid", "priority", "releases")
     IP_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    RELEASES_FIELD_NUMBER: _ClassVar[int]
     ip: str
     tid: int
     priority: int
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., priority: _Optional[int] = ...) -> None: ...
+    releases: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., priority: _Optional[int] = ..., releases: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ArgumentHashes(_message.Message):
     __slots__ = ("key", "call", "function", "functions", "labels", "hashes")
