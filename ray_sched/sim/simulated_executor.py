@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from ray_sched.core.cloudburst.cloudburst_messages import CALL, TRIGGER
+from ray_sched.core.executors.availability import OVERDUE_US
 from ray_sched.core.executors.executor import Address, Status
 from ray_sched.core.runs.events import Loaded, PinArrived, Run, ScheduleArrived, TriggerArrived
 from ray_sched.core.runs.load import CacheLog, ExecutorLoad, Utilization
@@ -100,6 +101,8 @@ class SimulatedExecutor:
             groups, lambda record: None, iter(range(1, len(groups) + 1)).__next__, 0, clock.now
         )
         self._load = ExecutorLoad()
+        self._running: RunRequest | None = None
+        """The request that has started last."""
         self._busy_until = clock.now
         self._utilization = Utilization(clock.now)
         self.is_there = True
@@ -123,6 +126,8 @@ class SimulatedExecutor:
         now = self._clock.now
         if kind == RUN:
             self._queue.ready.extend(self._outcomes.on_run(pb.Run.FromString(message), now))
+            if self._queue.queued + self._utilization.working > 1:
+                self._clock.after(OVERDUE_US / 1e6, self._return_overdue)
         elif kind == CALL:
             self._queue.ready.append(CloudburstRequest.of_call(cb.FunctionCall.FromString(message), 0))
         elif kind == TRIGGER:
@@ -172,6 +177,7 @@ class SimulatedExecutor:
         now, (request,) = self._clock.now, run.requests
         hits, misses = self._read(references_of(request.arguments().values))
         self._utilization.begin(now)
+        self._running = request
         run_times_s, ends_at = dict[str, float](), now
         for name in request.header.functions:
             run_s = run_times_s[name] = self._world.run_time_s(request.id, name, 0 if run_times_s else misses)
@@ -187,6 +193,11 @@ class SimulatedExecutor:
             fetch_s = self._world.fetch_time_s()
             self._clock.after(len(missing) * fetch_s, self._cache.add, key, fetch_s, self._load.cache)
         return len(keys) - len(missing), len(missing)
+
+    def _return_overdue(self) -> None:
+        if self._running is not None and self._queue.is_overdue(self._running, self._clock.now):
+            self._load.withdraw(self._running.function)
+            self._return_calls()
 
     def _return_calls(self) -> None:
         self._load.is_late = True

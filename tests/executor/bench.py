@@ -14,7 +14,7 @@ import cloudpickle
 import pytest
 
 from ray_sched.config import Config
-from ray_sched.core.runs import load
+from ray_sched.core.runs import load, run_queue
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
@@ -78,6 +78,7 @@ class Bench:
     def __enter__(self) -> Bench:
         # On a busy machine any function may be late, and the runs behind it would have no results.
         self._patch.setattr(load, "LATE_S", WAIT_S)
+        self._patch.setattr(run_queue, "OVERDUE_US", WAIT_S * 1e6)
         return self
 
     def __exit__(

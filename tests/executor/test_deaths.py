@@ -30,9 +30,9 @@ from tests.waiting import WAIT_S, eventually
 
 PROGRAM = """
 import pickle, sys, threading
-from ray_sched.core.runs import load
+from ray_sched.core.runs import load, run_queue
 from ray_sched.executor.executor_server import ExecutorServer
-load.LATE_S = float('inf')  # as on a `Bench`
+load.LATE_S = run_queue.OVERDUE_US = float('inf')  # as on a `Bench`
 config, owns_process = pickle.load(sys.stdin.buffer)
 ExecutorServer(config, 0, owns_process=owns_process).start()
 threading.Event().wait()

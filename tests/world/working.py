@@ -14,9 +14,12 @@ from functools import partial
 from typing import Any
 
 from ray_sched.core.calls.programs import detached
+from ray_sched.core.executors.availability import OVERDUE_US
 from ray_sched.core.executors.executor import NO_CALLS, Address
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.runs.run_queue import ExecutorQueue
+from ray_sched.serialization.values import failure
 from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -29,6 +32,7 @@ HEARTBEAT_S = 0.5
 BEFORE_WAIT_S = 0.001
 """The time between a function's nested calls and its report that it waits."""
 ITEM = arguments(1).SerializeToString()
+FAILURE = failure("it broke")
 
 
 @dataclass
@@ -54,6 +58,13 @@ class Task:
     began: float
     missing: int = 0
     """How many of its nested calls have not ended."""
+    fails: bool = False
+
+
+def _new_queue() -> ExecutorQueue:
+    return ExecutorQueue(
+        max_functions=0, batch_size=1, schedule_timeout_s=0, trigger_timeout_s=0, depart_timeout_s=0, limit=0
+    )
 
 
 @dataclass(eq=False)
@@ -62,11 +73,15 @@ class Worker:
 
     tid: int
     load: ExecutorLoad = field(default_factory=ExecutorLoad)
-    queue: deque[RunRequest] = field(default_factory=deque)
+    requests: ExecutorQueue = field(default_factory=_new_queue)
     working: Task | None = None
     waiting: list[Task] = field(default_factory=list)
     overlapping: list[Task] = field(default_factory=list)
     counted_at: float = 0.0
+
+    @property
+    def queue(self) -> deque[RunRequest]:
+        return self.requests.ready
 
     @property
     def tasks(self) -> list[Task]:
@@ -128,7 +143,7 @@ class WorkingGroup(Group):
         if name in self.plans:
             given, fields["is_dag"] = b"", True
         if items > 1:
-            fields["chunk_size"] = 0
+            fields.setdefault("chunk_size", 0)
         self._then[id] = then
         shared = header(name, **fields)
         if shared.is_kept:
@@ -184,8 +199,18 @@ class WorkingGroup(Group):
     def send_typed(self, address: Address, body: bytes, message_type: bytes) -> None:
         worker = self.workers.get(address[1])
         if worker is not None and (runs := self.nodes[worker.tid].receive(body, message_type, self.now)):
-            worker.queue += runs
+            worker.queue.extend(runs)
+            self.after(OVERDUE_US / 1e6, partial(self._return_overdue, worker))
             self._changed[worker] = None
+
+    def _return_overdue(self, worker: Worker) -> None:
+        if (task := worker.working) is not None and worker.requests.is_overdue(task.runs[0], self.now):
+            worker.load.withdraw(task.runs[0].function)
+            self._on_late(worker, task)
+
+    def _return_calls(self, worker: Worker) -> None:
+        self.nodes[worker.tid].outcomes.give_back(worker.requests.take_not_started())
+        self._changed[worker] = None
 
     def _report(self, worker: Worker) -> None:
         load, node = worker.load, self.nodes[worker.tid]
@@ -238,7 +263,11 @@ class WorkingGroup(Group):
                 late_s = worker.load.late_after_s(first.function, len(runs))
                 self.after(late_s, partial(self._on_late, worker, task))
             follows = self._call_inner if task.function.inner else self._end
-            self.after(task.function.seconds(first), partial(follows, worker, task))
+            self.after(self.seconds_of(worker, task), partial(follows, worker, task))
+
+    def seconds_of(self, worker: Worker, task: Task) -> float:
+        """Return how long a task runs. A subclass may also let it fail."""
+        return task.function.seconds(task.runs[0])
 
     def _on_late(self, worker: Worker, task: Task) -> None:
         if worker.working is task:
@@ -277,9 +306,15 @@ class WorkingGroup(Group):
             (worker.overlapping if task.function.at_once else worker.waiting).remove(task)
             worker.update_depth()
         seconds = (self.now - task.began) / (task.function.at_once or 1)
-        worker.load.ran(task.runs[0].function, seconds, self.now, len(task.runs))
+        if not task.fails:
+            worker.load.ran(task.runs[0].function, seconds, self.now, len(task.runs))
+        elif worker.load.failed(task.runs[0].number, self.now):
+            self._return_calls(worker)
         self._changed[worker] = None
         for run in task.runs:
+            if task.fails:
+                self.nodes[worker.tid].outcomes.end(run, pb.Outcome(kind=pb.Outcome.MAY_RETRY, value=FAILURE))
+                continue
             self.nodes[worker.tid].succeed(run)
             if not run.header.has_next:
                 self.ended_at[run.id] = self.now

@@ -20,7 +20,7 @@ import heapq
 import itertools
 import math
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from ray_sched.config import Config
@@ -47,6 +47,12 @@ It is larger, because on the other executors these calls may get behind long one
 
 BLOCK_US: Final = 20_000
 """The run time to aim at for a block of a map. A block costs the Ingress as much as a single call."""
+
+OVERDUE_US: Final = 3 * BLOCK_US
+"""An executor returns the calls that have waited there for this time, because their estimate was wrong."""
+
+FAILURES_IN_A_ROW: Final = 5
+"""After so many, an executor returns its queued calls, and is a suspect: see `core/scheduling/health.py`."""
 
 LONG_US: Final = 1_000_000
 """The longest run time that executors report, and the assumed run time of a function that never ran."""
@@ -178,14 +184,11 @@ class Availability:
             executor.others = 0
             self._plan_ahead(executor, now)
 
-    def look_ahead(self, now: float, waiting: int) -> None:
-        """Give capacity to executors whose runs should end soon, if enough calls wait.
-
-        With fewer calls, one might wait behind a slow run while another executor is idle.
-        """
+    def look_ahead(self, now: float, has_next_call: Callable[[Executor], bool]) -> None:
+        """Give capacity to the executors whose runs should end soon, if their next call is certain."""
         while self.ahead and self.ahead[0][0] <= now:
             at, _, executor = heapq.heappop(self.ahead)
-            if executor.ahead_at == at and waiting > len(self.reporting[executor.kind]):
+            if executor.ahead_at == at and has_next_call(executor):
                 executor.is_ahead = True
                 self._update_capacity(executor)
 
@@ -202,7 +205,7 @@ class Availability:
         executor.is_ahead, executor.ahead_at = False, math.inf
         may_be_full = CAPACITY_US <= executor.left_us < LONG_US
         if may_be_full and began < math.inf and (missing_us := -self.capacity_us(executor)) >= 0:
-            earlier_us = max(0, executor.runs[-1] // AHEAD_DIVISOR - CAPACITY_US)
+            earlier_us = max(0, min(executor.runs[-1] // AHEAD_DIVISOR, OVERDUE_US // 2) - CAPACITY_US)
             executor.ahead_at = began + (missing_us - earlier_us) / 1e6
             heapq.heappush(self.ahead, (executor.ahead_at, next(self._order), executor))
         self._update_capacity(executor)

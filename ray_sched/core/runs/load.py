@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Final
 
-from ray_sched.core.executors.availability import LONG_US
+from ray_sched.core.executors.availability import FAILURES_IN_A_ROW, LONG_US
 from ray_sched.wire import internal_pb2 as internal
 
 REPORT_S: Final = 0.0005
@@ -19,6 +19,8 @@ REPEATS_S: Final = (0.1, 1.0)
 """An idle executor repeats its report after these times, in case one was lost."""
 LATE_S: Final = 0.05
 """A function is late if it takes this much longer than usual."""
+WITHDRAWN_US: Final = 10_000
+"""Replaces a shorter estimate that was wrong. Such calls are sent singly, but still count as short."""
 CHANGE: Final = 1.5
 """A run time is reported again when it has changed by this factor."""
 KEPT: Final = 0.8
@@ -126,6 +128,8 @@ class ExecutorLoad:
         self._run_times: dict[str, _RunTime] = {}
         self._unreported: dict[str, _RunTime] = {}
         self._unreported_s = 0.0
+        self._failed = range(0)
+        """The numbers of the latest runs that have failed in a row."""
         self.due_at: float | None = None
         self.is_due = False
         """True if a run has made a report due."""
@@ -152,7 +156,7 @@ class ExecutorLoad:
         return LATE_S + (calls * usual_s if usual_s < LONG_US / 1e6 else 0.0)
 
     def ran(self, function: str, seconds: float, now: float, calls: int = 1) -> None:
-        """Count `calls` runs of a function, which have taken `seconds` together."""
+        """Count `calls` successful runs of a function, which have taken `seconds` together."""
         self._unreported_s += seconds
         run_us = min(1e6 * seconds / calls + OVERHEAD_US, LONG_US)
         time = self._run_times.get(function)
@@ -164,6 +168,21 @@ class ExecutorLoad:
         self._repeats = 0
         if self._unreported_s >= REPORT_S or self._unreported:
             self.due_at, self.is_due = now, True
+
+    def failed(self, number: int, now: float) -> bool:
+        """Count a failed run. Return whether the queued calls go back, because this executor may be broken.
+
+        A failure is no sample of the run time. It is often fast, and would earn the executor more calls.
+        """
+        self._failed = range(self._failed.start if number == self._failed.stop else number, number + 1)
+        self._repeats = 0
+        self.due_at, self.is_due = now, True
+        return len(self._failed) == FAILURES_IN_A_ROW
+
+    def withdraw(self, function: str) -> None:
+        """Report that a function is no longer known to be tiny, because calls behind it are overdue."""
+        time = self._unreported[function] = self._run_times.setdefault(function, _RunTime(LONG_US))
+        time.usual_us = max(time.usual_us, WITHDRAWN_US)
 
     def _begin(self, function: str, run_us: float) -> _RunTime:
         """Return the estimate after a function's first or second run.

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from ray_sched.core.catalog.dag_plans import BEGIN
+from ray_sched.core.executors.availability import OVERDUE_US
 from ray_sched.core.runs.events import (
     AnswerPin,
     CountDropped,
@@ -219,17 +220,19 @@ class ExecutorQueue:
         if type(block := self.ready[0]) is RunBlock:
             self.ready[0] = block.take()
 
-    def has_late_block(self, received_before: float) -> bool:
-        """Return whether the next request is an item of a block that arrived before this time.
+    def is_overdue(self, running: RunRequest, now: float) -> bool:
+        """Return whether the next request has waited too long behind one from the same Ingress.
 
-        Only blocks whose size the Ingress has chosen count. Any thread may call this.
+        A chunk whose size the user has chosen stays together. Any thread may call this.
         """
         try:
             request = self.ready[0]
         except IndexError:
             return False
-        header, owner = request.header, request.owner
-        return header.is_of_map and not header.chunk_size and owner.received_at < received_before
+        if request.owner is None or request.owner is not running.owner or request.header.chunk_size:
+            return False
+        received_at: float = request.owner.received_at
+        return now >= received_at + OVERDUE_US / 1e6
 
     def next_work(self, least_depth: int = 0) -> Work | None:
         """Take the next piece of work off the queue, if there is any.

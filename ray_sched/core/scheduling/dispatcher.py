@@ -50,6 +50,7 @@ class Dispatcher:
         self._inputs = inputs = data.inputs
         self._pacing = data.pacing
         self._notices = data.notices
+        self._sessions = data.sessions
         self.sender = sender = RunSender(data.table, executors, data.sessions, data.dag_runs, inputs)
         self.health = health = ExecutorHealth(executors, data.sessions, inputs, data.plans)
         self.preferences = Preferences(
@@ -185,8 +186,7 @@ class Dispatcher:
         if self.functions.known.has_other_kinds:
             self._follow_releases(now)
         if self._executors.ahead:
-            # A call with a size needs an idle executor, so it could not compete for a busy one.
-            self._executors.look_ahead(now, 0 if self.sizes.is_active else self.waiting.count)
+            self._executors.look_ahead(now, self._has_next_call)
         if self._executors.restricted and now >= self.displaced.due_at:
             self.displaced.review(now)
         if self.steps.deferrals.timers:
@@ -195,6 +195,18 @@ class Dispatcher:
         while decisions < MAX_DECISIONS and self.waiting.count and self._decide(now):
             decisions += 1
         return decisions == MAX_DECISIONS
+
+    def _has_next_call(self, executor: Executor) -> bool:
+        """Return whether a busy executor may get a waiting call ahead of time.
+
+        With few calls, one might wait there while another executor is idle. A call with a size needs an idle
+        executor, so it could not compete. And the running call may have a successor that goes first.
+        """
+        if self.sizes.is_active or self.waiting.count <= len(self._executors.reporting[executor.kind]):
+            return False
+        session = self._sessions.by_address.get(executor.address)
+        highest = max(self.waiting.lanes[executor.kind].any.shares.priorities, default=0)
+        return session is None or all([call.header.priority <= highest for call in session.calls.values()])
 
     def _decide(self, now: float) -> bool:
         """Send one message, or defer one call. Return False if no executor can take any call."""
@@ -260,8 +272,8 @@ class Dispatcher:
         A producer of large results (`pacing.py`) counts for the executor's whole capacity. Otherwise many
         would be sent before the first result shows a backlog.
 
-        So does a call on an executor where its function has just failed. Failures are fast, so the measured
-        time would give that executor capacity for many further calls.
+        So does a call on an executor where its function has just failed. Otherwise that executor could fail
+        many short calls before it is a suspect.
         """
         run_us = self._executors.work_us(resolved.functions)
         if is_producer or self.health.is_in_doubt(call.header.name, executor):

@@ -14,7 +14,7 @@ from typing import Final
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.queue import WaitingCalls
-from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Sent
+from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Ended, Sent
 from ray_sched.core.calls.table import TransitionLog
 from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
@@ -109,7 +109,8 @@ class CallStats:
     def _note_run_times(self, name: str, ended: list[Logged]) -> None:
         mean_s, runs = self._means.get(name, (0.0, 0))
         for entry, _, count in ended:
-            if entry.before is not None and entry.before.event == SEND and count == 1:
+            has_returned = isinstance(entry.state, Ended) and entry.state.kind in _HAS_RETURNED
+            if has_returned and entry.before is not None and entry.before.event == SEND and count == 1:
                 runs = min(runs + 1, MEAN_RUNS)
                 mean_s += (entry.at - entry.before.at - mean_s) / runs
         if runs:

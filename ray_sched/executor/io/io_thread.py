@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from ray_sched.blobs.shared_files import remove_spare
 from ray_sched.core.catalog.registry import FUNCTIONS, is_named_by_content
-from ray_sched.core.executors.availability import BLOCK_US
 from ray_sched.core.executors.cached_keys import CACHED_KEYS
 from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked
 from ray_sched.executor.parts import LINGER_MS, Components
@@ -35,7 +34,6 @@ IDLE_POLL_S: Final = 0.2
 """The interval between the I/O thread's checks while the executor is idle."""
 IDLE_S: Final = 1.0
 """The executor counts as idle if nothing has run for this time."""
-LATE_BLOCK_S: Final = 3 * BLOCK_US / 1e6
 
 
 class IoThread:
@@ -106,21 +104,27 @@ class IoThread:
                     logger.exception("The I/O thread of executor %s continues after an error", parts.place)
 
     def _return_calls(self, now: float) -> None:
-        """Return the queued calls to the Ingress if a function or a block takes much longer than expected."""
+        """Return the queued calls to the Ingress if a function takes much longer than expected."""
         parts, running = self._parts, self._run_thread.running
-        late = [
+        functions = running.all.copy()
+        blocking = [
+            each for each in functions if each.requests and parts.queue.is_overdue(each.requests[0], now)
+        ]
+        late = blocking + [
             each
-            for each in running.all.copy()
+            for each in functions
             if now - each.began >= parts.load.late_after_s(each.function, len(each.requests))
         ]
         is_new = not parts.load.is_late and any(not each.waiting_threads for each in late)
-        is_stuck = late or parts.load.required_depth or parts.queue.has_late_block(now - LATE_BLOCK_S)
+        is_stuck = late or parts.load.required_depth
         # A thread that has just received a call queues it itself, and starts it if it is deep enough.
         is_receiving = self._run_thread.busy_since is None
         has_queued = is_stuck and (parts.queue.queued or (parts.events.queued and not is_receiving))
         if (is_new or has_queued) and parts.lock.acquire(blocking=False):
             try:
                 parts.load.is_late = any(not each.waiting_threads and each in running.all for each in late)
+                for each in blocking:
+                    parts.load.withdraw(each.function)
                 if self._run_thread.return_calls() or is_new:
                     parts.reports.status()
             finally:

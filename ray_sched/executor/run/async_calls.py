@@ -368,8 +368,10 @@ class AsyncCalls:
                 self._answer(call, result)
         finally:
             self.ended_at = now = time.monotonic()
-            run_s = max((now - call.began) / call.at_once, SHORTEST_RUN_S)
-            self._load.ran(call.function, run_s, now)
+            if type(result) is Failed:
+                self._load.failed(call.requests[0].number, now)
+            else:
+                self._load.ran(call.function, max((now - call.began) / call.at_once, SHORTEST_RUN_S), now)
             self._remove(call)
 
     def _answer(self, call: AsyncCall, result: Any) -> None:

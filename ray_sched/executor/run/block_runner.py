@@ -123,7 +123,10 @@ class BlockRunner:
             if limit_s:
                 running.set_limit(now + limit_s)
         parts.endings.count_runs(request, unlogged, (now - began) / count)
-        parts.load.ran(header.name, now - began, now, count)
+        if type(result) is not Failed:
+            parts.load.ran(header.name, now - began, now, count)
+        elif count > 1:  # a failure ends the series
+            parts.load.ran(header.name, now - began - run_s, now, count - 1)
 
     def _call(
         self, request: RunRequest, function: Callable[..., Any], library: object, is_logged: bool
@@ -183,3 +186,5 @@ class BlockRunner:
                 request.shown = in_short(parts.argument_reader.of_item(request), ())
         if result is not STARTED:
             parts.endings.end(request, result, run_s, run_s)
+        if type(result) is Failed:
+            self._runner.count_failure(request, time.monotonic())

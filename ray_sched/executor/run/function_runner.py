@@ -55,11 +55,12 @@ STARTED: Final = object()
 class FunctionRunner:
     """Runs requests. Only the thread that holds the executor's lock may use it."""
 
-    def __init__(self, parts: Components) -> None:
+    def __init__(self, parts: Components, return_calls: Callable[[], object]) -> None:
         self.deployed_threads: Mapping[str, int] = {}
         """`LoadedRelease.threads` on an executor of an app."""
         self.shows_arguments = parts.config.web.arguments != "hidden"
         self._parts = parts
+        self._return_calls = return_calls
 
     def run(self, run: Run, running: RunningFunction) -> list[bool]:
         """Run a function, or the rest of a chain. Return whether each request is done (see `Finished`)."""
@@ -100,8 +101,15 @@ class FunctionRunner:
             self._parts.missing_keys.wait(request, result.error.keys)
             return False
         is_done = self._parts.endings.end(request, result, run_s, call_s)
-        self._parts.load.ran(request.function, run_s, now)
+        if type(result) is Failed:
+            self.count_failure(request, now)
+        else:
+            self._parts.load.ran(request.function, run_s, now)
         return is_done
+
+    def count_failure(self, request: RunRequest, now: float) -> None:
+        if self._parts.load.failed(request.number, now):
+            self._return_calls()
 
     def _result(self, request: RunRequest, running: RunningFunction) -> Any:
         """Return the function's result for a request, a `Failed`, or `STARTED`."""

@@ -110,7 +110,7 @@ class RunThread:
         if parts.config.shares_executors:
             store = internal.StoreName(address=parts.config.kvs_host)
             self._reports.sharing = SchedulerTurns(store, self._foreign_runs)
-        self._runner = FunctionRunner(parts)
+        self._runner = FunctionRunner(parts, self.return_calls)
         parts.library.completed = self._runner.completed
         parts.library.await_setup = self._runner.await_setup
         self._blocks = BlockRunner(parts, self._runner)

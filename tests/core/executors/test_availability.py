@@ -219,18 +219,19 @@ def test_a_distant_executor_has_capacity_for_the_runs_of_a_round_trip() -> None:
 
 
 @pytest.mark.parametrize(
-    ("run_us", "waiting", "is_sent_ahead"), [(10_000, 2, True), (10_000, 1, False), (LONG_US, 2, False)]
+    ("run_us", "has_next_call", "is_sent_ahead"),
+    [(10_000, True, True), (10_000, False, False), (LONG_US, True, False)],
 )
 def test_the_next_run_is_sent_so_that_it_arrives_just_before_the_end(
-    run_us: int, waiting: int, is_sent_ahead: bool
+    run_us: int, has_next_call: bool, is_sent_ahead: bool
 ) -> None:
     t = reporting()
     measure(t, 0.002)
     t.add_runs(t.executors[A], run_us, 1, 1.0)
     due = 1.0 + (run_us - CAPACITY_US) / 1e6  # both runs take equally long to get there
-    t.look_ahead(due - 0.0001, waiting)
+    t.look_ahead(due - 0.0001, lambda executor: has_next_call)
     assert with_capacity(t) == set()
-    t.look_ahead(due + 0.0001, waiting)
+    t.look_ahead(due + 0.0001, lambda executor: has_next_call)
     assert with_capacity(t) == ({A} if is_sent_ahead else set())
 
 
@@ -238,9 +239,9 @@ def test_the_next_run_is_sent_in_the_last_tenth_of_a_long_one() -> None:
     t = reporting()
     measure(t, 0.002)
     t.add_runs(t.executors[A], 100_000, 1, 1.0)
-    t.look_ahead(1.089, 2)
+    t.look_ahead(1.089, lambda executor: True)
     assert with_capacity(t) == set()
-    t.look_ahead(1.091, 2)
+    t.look_ahead(1.091, lambda executor: True)
     assert with_capacity(t) == {A}
 
 
@@ -249,10 +250,10 @@ def test_only_one_long_run_is_sent_ahead_and_the_next_one_after_a_status() -> No
     measure(t, 0.002)
     for now in 1.0, 1.009:
         t.add_runs(t.executors[A], 10_000, 1, now)
-    t.look_ahead(1.0119, 100)
+    t.look_ahead(1.0119, lambda executor: True)
     assert with_capacity(t) == set()
     load(t, 1.012, open=1, last_run_age_us=1000)
-    t.look_ahead(1.0189, 100)
+    t.look_ahead(1.0189, lambda executor: True)
     assert with_capacity(t) == set()
-    t.look_ahead(1.0191, 100)
+    t.look_ahead(1.0191, lambda executor: True)
     assert with_capacity(t) == {A}
