@@ -101,7 +101,8 @@ class Batcher:
         waiting = queue.count if is_of_function else self._waiting.count
         if waiting == 1 or table.limits_calls or executor.least_depth or not executor.reports:
             return 1
-        if header.size is not None or self._preferences.health.is_in_doubt(header.name, executor):
+        is_sized_call = header.size is not None and not header.is_of_map  # a block holds its size once
+        if is_sized_call or self._preferences.health.is_in_doubt(header.name, executor):
             return 1
         share = waiting // (len(table.reporting[executor.kind]) or 1)
         if is_of_function or not header.is_of_map:

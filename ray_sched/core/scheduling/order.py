@@ -85,11 +85,13 @@ class CallOrder:
         ahead = self._blocked_ahead(best, kind, lane, now)
         if best is not None and self._prolongs_lower_turn(best, ahead, lane, now):
             return self._with_sizes(self._offers(kind, lane, now), kind, lane, now)
-        if (reservation := self._sizes.reservations.get(kind)) is not None:
+        reserved = self._sizes.reservations_of(kind)
+        for _, reservation in sorted(reserved.items(), reverse=True):
             offer = self._offer_of(reservation.queue, reservation.call, now)
             if any(each.ip == reservation.ip for each in offer.free):
                 return offer._replace(mode=StartMode.CLOSED)
-        elif any(self._reserves(each, best) for each in ahead):
+        highest = max(reserved, default=-math.inf)
+        if any(self._reserves(each, best) for each in ahead if each.call.header.priority > highest):
             return self._with_sizes(self._offers(kind, lane, now), kind, lane, now)
         return best and self._largest_like(best, now)._replace(
             mode=StartMode.GAP if ahead else StartMode.COMPETED
@@ -101,7 +103,7 @@ class CallOrder:
         Otherwise the shortest calls would fill the gap beside the first one, and use up the time of all.
         """
         shares, kind = lane.any.shares, lane.any.kind
-        if best.call.header.priority >= shares.highest or kind in self._sizes.reservations:
+        if best.call.header.priority >= shares.highest or self._sizes.reservations_of(kind):
             return False
         if shares.lower_are_due:
             self._lower_turn_at[kind] = now

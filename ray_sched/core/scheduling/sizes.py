@@ -3,7 +3,8 @@
 1. Such a call has its executor to itself, and *holds* as many executors of that node as its CPUs need. The
    others stay idle. It also holds a part of the node's memory. Any other call holds just its executor.
 2. A call that does not fit at its turn *reserves* the node on which it should fit first. Other calls start
-   there only if they should end before that time, or fit beside it (EASY backfilling).
+   there only if they should end before that time, or fit beside it (EASY backfilling). Each priority has
+   its own reservation, and a higher priority passes those of lower ones.
 3. A function that waits for a nested call keeps what it holds, and its own executor may run that call. If the
    call can fit nowhere beside the waiting functions, it *borrows* what they hold. Otherwise both would wait
    for ever. A generator that waits for its reader lends to any call, for the same reason.
@@ -42,7 +43,7 @@ class _Holding(NamedTuple):
     """What the calls of one message hold."""
 
     address: Address
-    runs: tuple[int, ...]
+    runs: range
     kind: str
     size: Size
 
@@ -111,8 +112,8 @@ class Sizes:
     def __init__(self, table: ExecutorTable, sessions: Sessions, expected_s: Callable[[Call], float]) -> None:
         self.is_active = False
         """True while calls with a size may be queued or running. Otherwise the filter is skipped."""
-        self.reservations: Final[dict[str, Reservation]] = {}
-        """One for each kind at most, the oldest first."""
+        self.reservations: Final[dict[tuple[str, int], Reservation]] = {}
+        """By kind and priority, the oldest first."""
         self.due_at = math.inf
         """When a call may borrow."""
         self._table = table
@@ -132,7 +133,7 @@ class Sizes:
         size = calls[0].header.size
         assert size is not None
         self.is_active = True
-        holding = _Holding(address, tuple(call.run for call in calls), kind, size)
+        holding = _Holding(address, range(calls[0].run, calls[-1].run + calls[-1].count), kind, size)
         self._holdings.setdefault(address[0], []).append(holding)
         self._borrowers.clear()
 
@@ -144,7 +145,7 @@ class Sizes:
                 if call.header.size is not None:
                     messages.setdefault((call.sent_at(), call.header.depth), []).append(call)
             for calls in messages.values():
-                self.on_sent(calls, address, kind_of(calls[0]))
+                self.on_sent(sorted(calls, key=lambda call: call.run), address, kind_of(calls[0]))
 
     def _holdings_on(self, ip: str) -> list[_Holding]:
         if holdings := [*filter(self._lasts, self._holdings.pop(ip, ()))]:
@@ -153,7 +154,9 @@ class Sizes:
 
     def _lasts(self, holding: _Holding) -> bool:
         session = self._sessions.by_address.get(holding.address)
-        return session is not None and any(r in session.calls or r in session.lingering for r in holding.runs)
+        return session is not None and any(
+            run in holding.runs for run in (*session.calls, *session.lingering)
+        )
 
     def _calls_at(self, address: Address) -> Collection[Call]:
         session = self._sessions.by_address.get(address)
@@ -206,9 +209,9 @@ class Sizes:
         self._now = now
         if self.due_at <= now:
             self.due_at = math.inf
-        for kind, (call, queue, *_) in [*self.reservations.items()]:
+        for key, (call, queue, *_) in [*self.reservations.items()]:
             if call.queue is not queue or queue.line_of(call)[0] is not call:
-                del self.reservations[kind]
+                del self.reservations[key]
 
     def is_large_enough(self, executor: Executor, size: Size) -> bool:
         """Return whether an executor's node could hold a size, if it had no other calls."""
@@ -303,7 +306,7 @@ class Sizes:
         best = min(options, key=lambda each: self._start_of(each)[0], default=None)
         if best is None or self._start_of(best)[0] == math.inf:
             return False
-        self.reservations[queue.kind] = best
+        self.reservations[queue.kind, call.header.priority] = best
         return True
 
     def _last_runs(self) -> dict[Address, int]:
@@ -316,13 +319,17 @@ class Sizes:
         since = self._passed_at.setdefault(call, self._now)
         return self._now - since < PATIENCE * self._expected_s(other)
 
+    def reservations_of(self, kind: str) -> dict[int, Reservation]:
+        """Return the reservations of a kind, by priority."""
+        return {priority: each for (of, priority), each in self.reservations.items() if of == kind}
+
     def has_reserved(self, call: Call) -> bool:
         return any(each.call is call for each in self.reservations.values())
 
     def on_turn(self, call: Call, kind: str) -> None:
         """End the reservation of a call for which the policy has had a choice."""
         if self.has_reserved(call):
-            del self.reservations[kind]
+            del self.reservations[kind, call.header.priority]
 
     def _start_of(self, reservation: Reservation) -> tuple[float, _Node]:
         """Return in how many seconds a reserving call should fit, and what is then used of its node.
@@ -351,17 +358,41 @@ class Sizes:
         call = next(iter(self._calls_at(address)), None)
         if call is None or call.run > last_run:
             return 0.0
-        sent_at = call.sent_at() or self._now
-        return max(abs(sent_at + call.count * self._expected_s(call) - self._now), 1e-6)
+        ran_s = self._now - (call.sent_at() or self._now)
+        left_s = abs(call.count * self._expected_s(call) - ran_s)
+        return max(min(left_s, call.count * _limit_s(call) - ran_s), 1e-6)
 
     def _spares(self, call: Call, executor: Executor) -> bool:
-        """Return whether a call would delay no reservation. That of a call yields only to older ones."""
+        """Return whether a call would delay no reservation. Of two that are equal, the older one wins."""
+        is_newer = False
         for reservation in self.reservations.values():
-            if reservation.call is call:
-                break
-            if reservation.ip == executor.ip and self._would_delay(call, executor, reservation):
+            first = reservation.call
+            is_newer |= first is call
+            if reservation.ip != executor.ip or first is call or self._outranks(call, reservation):
+                continue
+            if is_newer and not self._outranks(first, self._reservation_of(call)):
+                continue
+            if self._would_delay(call, executor, reservation):
                 return False
         return True
+
+    def _outranks(self, call: Call, reservation: Reservation) -> bool:
+        """Return whether a call passes a reservation because of its priority.
+
+        The lower priorities get a share of the time. So at their turn, a reservation holds if only calls with
+        a higher priority are in its way.
+        """
+        first, queue, allows, ip, _ = reservation
+        priority = first.header.priority
+        if call.header.priority <= priority or not queue.shares.lower_are_due:
+            return call.header.priority > priority
+        lower = self._node(queue.kind, ip).only(
+            lambda address, use: any(each.header.priority <= priority for each in self._calls_at(address))
+        )
+        return not self._fits_somewhere(first, lower, allows)
+
+    def _reservation_of(self, call: Call) -> Reservation:
+        return next(each for each in self.reservations.values() if each.call is call)
 
     def _would_delay(self, call: Call, executor: Executor, reservation: Reservation) -> bool:
         first, queue, allows, *_ = reservation
@@ -370,7 +401,8 @@ class Sizes:
         if not (width or memory):
             return False
         start_s, then = self._start_of(reservation)
-        if (self._expected_s(call) or UNKNOWN_S) * max(1, call.header.chunk_size) <= start_s:
+        run_s = min(self._expected_s(call) or UNKNOWN_S, _limit_s(call))
+        if run_s * max(1, call.header.chunk_size) <= start_s:
             return False
         if call.header.depth:  # the functions that have to end first may be waiting for this call
             waiting = self._node(queue.kind, executor.ip).only(lambda address, use: use.waiter)
@@ -385,12 +417,12 @@ class Sizes:
     def tick(self, now: float, *, has_waiting: bool) -> None:
         """Give up reservations for which another node has become much better. Call this at each heartbeat."""
         self.update(now)
-        for kind, reservation in [*self.reservations.items()]:
-            last_runs = self._last_runs()
+        for key, reservation in [*self.reservations.items()]:
+            last_runs, kind = self._last_runs(), reservation.queue.kind
             others = (reservation._replace(ip=ip, last_runs=last_runs) for ip in self._table.nodes[kind])
             start_s = self._start_of(reservation)[0]
             if start_s == math.inf or any(2 * self._start_of(each)[0] < start_s for each in others):
-                del self.reservations[kind]
+                del self.reservations[key]
         self._passed_at = {call: at for call, at in self._passed_at.items() if call.queue is not None}
         self._borrowers = {key: at for key, at in self._borrowers.items() if now - at[1] <= OUTDATED_S}
         self.is_active = any([self._holdings_on(ip) for ip in [*self._holdings]]) or has_waiting
@@ -429,6 +461,10 @@ class Sizes:
             memory = min(node.memory for node in nodes.values())
             held = sum([each.size.memory for each in self._holdings_on(ip)])
             yield NodeUse(ip, round(cpus, 3), round(in_use, 3), memory, held, reserved.get(ip, ""))
+
+
+def _limit_s(call: Call) -> float:
+    return call.header.options.time_limit_ms / 1e3 or math.inf
 
 
 def _is_working(executor: Executor) -> bool:
