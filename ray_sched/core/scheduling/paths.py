@@ -1,7 +1,8 @@
 """Orders the calls of a program's graph: the longest remaining path goes first.
 
 A graph consists of the calls that are inputs of each other, or of the steps of a DAG. A call's *path* is the
-mean run time of its function, plus the longest path of the calls that wait for it.
+mean run time of its function, plus the longest path of the calls that wait for it. A function that has never
+run counts as the average of the others, so the first run of a graph is ordered by the steps that remain.
 
 The next call is that with the earliest *start*: the time of its submit, minus its path. So a stream of new
 graphs cannot starve the last calls of an old one.
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import statistics
 from typing import Final
 
 from ray_sched.core.call_data import CallData
@@ -28,6 +30,8 @@ MAX_EDGES: Final = 10_000
 """Only this many of the oldest dependencies count, so that the Ingress does not stall."""
 PLAN_S_PER_EDGE: Final = 50e-6
 """The paths are computed again after this time for each dependency. That takes a few percent of it."""
+UNKNOWN_S: Final = 1.0
+"""The time of each step while no function of the graphs has run."""
 
 _Rivals = tuple[object, CallerId, int, int]
 """The queue, the program, the priority and the depth of calls that may take each other's turn."""
@@ -43,6 +47,7 @@ class LongestPaths:
         """The longest path of the calls that wait for each call."""
         self._of_steps: dict[bytes, list[float]] = {}
         """The paths of each DAG's functions."""
+        self._unknown_s = UNKNOWN_S
         self._plan_at = 0.0
         self._serials = itertools.count()
 
@@ -71,12 +76,16 @@ class LongestPaths:
         self._data.stats.update()
         edges = ((call, each) for call, inputs in self._data.inputs.of.items() for each in inputs)
         oldest = [*itertools.islice(edges, MAX_EDGES)]
+        known = [call for heap in self.heaps.values() for _, _, call in heap]
+        names = {call.header.name for call in itertools.chain(known, *oldest)}
+        means_s = [*filter(None, map(self._data.stats.mean_s, names))]
+        self._unknown_s = statistics.fmean(means_s) if means_s else UNKNOWN_S
         after_s = self._after_s
         after_s.clear()
         self._of_steps.clear()
         for call, source in reversed(oldest):  # a call comes after its inputs
-            after_s[source] = max(after_s.get(source, 0.0), self._mean_s(call) + after_s.get(call, 0.0))
-        known = [call for heap in self.heaps.values() for _, _, call in heap]
+            path_s = self._mean_s(call.header.name) + after_s.get(call, 0.0)
+            after_s[source] = max(after_s.get(source, 0.0), path_s)
         self.heaps = {}
         for call in dict.fromkeys([*known, *after_s]):
             if call.queue is not None:
@@ -99,12 +108,12 @@ class LongestPaths:
         is_large = self._data.blobs.has_made_one(call.header) or self._data.inputs.large(call)
         return type(call.queue) is CallQueue and not is_large
 
-    def _mean_s(self, call: Call) -> float:
-        return self._data.stats.mean_s(call.header.name)
+    def _mean_s(self, name: str) -> float:
+        return self._data.stats.mean_s(name) or self._unknown_s
 
     def _start_of(self, call: Call) -> float:
         if not call.header.is_step:
-            return call.came_at - self._mean_s(call) - self._after_s.get(call, 0.0)
+            return call.came_at - self._mean_s(call.header.name) - self._after_s.get(call, 0.0)
         run = self._data.dag_runs.of_step(call)
         path_s = self._paths_in(run.plan)[position_of(call).function]
         return run.call.came_at - path_s - self._after_s.get(run.call, 0.0)
@@ -115,7 +124,7 @@ class LongestPaths:
             positions = {name: position for position, name in enumerate(plan.names)}
             for name in reversed(plan.chain):
                 following = [paths[each] for each in plan.following[positions[name]]]
-                paths[positions[name]] = self._data.stats.mean_s(name) + max(following, default=0.0)
+                paths[positions[name]] = self._mean_s(name) + max(following, default=0.0)
         return paths
 
 

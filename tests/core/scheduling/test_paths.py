@@ -48,6 +48,20 @@ def test_a_chain_passes_single_calls_of_its_function():
     assert makespan(group, submit) == pytest.approx(11)
 
 
+def test_the_first_run_is_ordered_by_the_steps_that_remain():
+    group = WorkingGroup(["cpu"] * 2)
+    steps = [f"step{number}" for number in range(8)]
+    for name in "first", "last", *steps:
+        group.define(name, 1.0)
+
+    def submit():
+        for _ in range(4):
+            chain(group, "first", "last")
+        chain(group, "first", *steps)
+
+    assert makespan(group, submit) == pytest.approx(10), "only the first two calls start too early"
+
+
 def test_the_steps_of_a_dag():
     leaves = [f"first->leaf{number}->last" for number in range(6)]
     group = WorkingGroup(["cpu"] * 2, dag("wide", *leaves, "first->head->slow->last"))
