@@ -27,8 +27,6 @@ RETRY_WAIT_FACTOR: Final = 4
 MAX_RETRY_WAIT_S: Final = 60.0
 RETRY_MISS_S: Final = 0.02
 """A retry accepts a miss of this time to leave the executor of its failure. `RETRY_WAIT_FACTOR` applies."""
-FAILING_WAIT_S: Final = 60.0
-"""A call waits for others during a failing executor's backoff. This time is renewed at each decision."""
 CALLER_WAIT_S: Final = 0.02
 """The time in which a function usually begins to wait for the call that it has made."""
 CLOUDBURST_RANDOM_THRESHOLD: Final = 0.2
@@ -36,6 +34,7 @@ CLOUDBURST_RANDOM_THRESHOLD: Final = 0.2
 CLOUDBURST_MISS_S: Final = 1.0
 """The assumed cost of a cache miss on a Cloudburst executor, which reports no times."""
 HEALTH: Final = "health"
+EARLIER_FAILURES: Final = "earlier failures"
 LOAD: Final = "load"
 LOADED_CODE: Final = "loaded code"
 
@@ -97,8 +96,7 @@ class Policy:
             each: why for each, why in call.suspects.items() if why.is_failing or why.lost_s >= miss_s
         }
         free = [each for each in suspects if each in candidates.free]
-        trials = [each for each in free if suspects[each].needs_trial]
-        if trials and not call.failed_on:
+        if trials := [each for each in free if suspects[each].needs_trial and each not in call.failed_on]:
             return Prefer([self._any_of(trials)], reason="trial")
         if not any(each in suspects for each in (*usual.executors, usual.otherwise)):
             return usual
@@ -109,9 +107,8 @@ class Policy:
             return self._place(call, healthy)
         otherwise = min(free, key=lambda each: (suspects[each].is_failing, suspects[each].backoff_s))
         suspicion = suspects[otherwise]
-        wait_s = suspicion.lost_s
-        if suspicion.is_failing and suspicion.backoff_s:
-            wait_s = call.waited_s + FAILING_WAIT_S
+        is_held = suspicion.is_failing and (suspicion.backoff_s or suspicion.needs_trial)
+        wait_s = math.inf if is_held else suspicion.lost_s
         if (preferred := [each for each in usual.executors if each not in suspects]) and usual.wait_s:
             return Prefer(preferred, max(wait_s, usual.wait_s), usual.reason, otherwise)
         return Prefer(healthy.all, wait_s, HEALTH, otherwise)
@@ -131,16 +128,15 @@ class Policy:
         if not better.all or sum(each.miss_s for each in call.inputs) > accepted_s:
             better = candidates.where(lambda each: each.name not in failed)
         if better.free:
-            return self._rank(call, better)._replace(reason="earlier failures")
-        if not better.all:
+            return self._rank(call, better)._replace(reason=EARLIER_FAILURES)
+        has_failed_widely = len(failed_nodes) > 1 or 2 * len({*failed}) > len(candidates.all)
+        if has_failed_widely or call.fails_everywhere or not better.all:
             return None
         if not candidates.free and not candidates.overloaded:  # a fallback would leave the candidates
-            return Prefer(better.all, math.inf, "earlier failures")
+            return Prefer(better.all, math.inf, EARLIER_FAILURES)
         wait_s = RETRY_WAIT_S * growth
-        # The wait starts again while these executors take calls, because this call's turn will come.
-        wait_s += max(0.0, call.waited_s - min(each.last_call_age_s for each in better.all))
         otherwise = min(candidates.free, key=lambda each: failed.count(each.name), default=None)
-        return Prefer(better.all, min(wait_s, MAX_RETRY_WAIT_S), "earlier failures", otherwise)
+        return Prefer(better.all, min(wait_s, MAX_RETRY_WAIT_S), EARLIER_FAILURES, otherwise)
 
     def _at_locations(self, call: CallView, candidates: Candidates) -> Prefer | None:
         nodes = call.locations

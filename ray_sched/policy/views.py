@@ -118,6 +118,10 @@ class CallView(Protocol):
         """The executor of each failed attempt."""
 
     @property
+    def fails_everywhere(self) -> bool:
+        """True if the function has just failed on most executors, so the inputs seem to be the cause."""
+
+    @property
     def suspects(self) -> Mapping[ExecutorView, Suspicion]:
         """The executors on which the function has lately failed or been slow, unlike on others."""
 

@@ -40,6 +40,7 @@ class RunReports:
         self._splitter = dispatcher.splitter
         self._preferences = dispatcher.preferences
         self._health = dispatcher.health
+        self._known = dispatcher.functions.known
         self._meter = dispatcher.steps.meter
         self._leave_to_cloudburst = dispatcher.selector.leave_to_cloudburst
         self._executors = executors
@@ -162,8 +163,14 @@ class RunReports:
             self._health.on_done([call], address, now)
         elif outcome.kind in (pb.Outcome.FAILED, pb.Outcome.MAY_RETRY):
             only_polls = requested_backoff_s(outcome.value) is not None
-            if not only_polls and not outcome.cannot_load:
+            if not only_polls and not outcome.cannot_load and not self._has_rest_of_batch(call, address):
                 self._health.on_failed(call, address, now)
+
+    def _has_rest_of_batch(self, call: Call, address: Address) -> bool:
+        """Return whether a further call of the same batch follows. A batch fails as one run."""
+        following = self._sessions.by_address[address].calls.get(call.run + 1)
+        takes_batches = call.header.target.is_batching or self._known.settings_of(call.header.name).batch_size
+        return bool(takes_batches) and following is not None and following.state is call.state
 
     def _note_refusal(self, address: Address, call: Call, occupancy: int) -> None:
         executor = self._executors.executors.get(address)

@@ -3,8 +3,8 @@
 1. Such a call is *deferred*: it moves to a queue for these executors, so the calls behind it go on. The first
    of these executors that has capacity takes it.
 2. The queue is *due* when its first call has waited for `wait_s`. The policy is then asked again, as soon as
-   another executor is free and the client has no other call for it. The call runs there, unless its own
-   executors are expected to finish their queues within `wait_s`.
+   another executor is free and the client has no other call for it. The call runs there: it waits only
+   once, from the time at which it became ready.
 3. Overtaking is bounded. A call is *overdue* after `PATIENCE` times `wait_s`, and then goes before its
    client's other calls. A call with a short wait joins no long queue in which it would become overdue.
 4. If the policy has named no executor, the call waits in a queue without executors. The policy is asked again
@@ -27,7 +27,7 @@ from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.filters import Filters
 from ray_sched.core.scheduling.function_queues import FunctionQueues
 from ray_sched.core.scheduling.policies.guard import Ranking
-from ray_sched.policy.default import HEALTH
+from ray_sched.policy.default import EARLIER_FAILURES, HEALTH
 
 PATIENCE: Final = 20
 LEAST_PATIENCE_S: Final = 1.0
@@ -89,14 +89,10 @@ class Deferrals:
             return True
         if wait_s <= self._least_wait_s(queue, call) or not executors:
             return False
+        if isinstance(queue, DeferredQueue):
+            return now < call.changed_at + wait_s
         calls, work_s = self._backlog(executors[0])
-        if not isinstance(queue, DeferredQueue):
-            return wait_s >= LEAST_PATIENCE_S or calls < LONG_QUEUE or work_s < _patience_s(wait_s)
-        if now < call.changed_at + wait_s:
-            return True
-        # The usual run times may be wrong, so the time since these executors took a call counts, too.
-        busy_s = max(work_s, now - max([each.sent_at for each in executors]))
-        return busy_s < wait_s and now < queue.since[call] + _patience_s(wait_s)
+        return wait_s >= LEAST_PATIENCE_S or calls < LONG_QUEUE or work_s < _patience_s(wait_s)
 
     def _least_wait_s(self, queue: CallQueue, call: Call) -> float:
         """Return the shortest `wait_s` that is worth a deferral.
@@ -212,9 +208,9 @@ class Deferrals:
                     queue.home.due[queue] = None
 
     def review_health(self) -> None:
-        """Let the policy rank the calls again that avoid a suspect, because it may get a call now."""
+        """Let the policy rank the calls again that avoid an executor, because it may get a call now."""
         for queue in self._waiting.queues:
-            if isinstance(queue, DeferredQueue) and queue.reason == HEALTH:
+            if isinstance(queue, DeferredQueue) and queue.reason in (HEALTH, EARLIER_FAILURES):
                 queue.home.due[queue] = None
 
     def recall(self, affinity: str, executors: Iterable[Executor]) -> None:

@@ -52,7 +52,7 @@ class Dispatcher:
         self._notices = data.notices
         self._sessions = data.sessions
         self.sender = sender = RunSender(data.table, executors, data.sessions, data.dag_runs, inputs)
-        self.health = health = ExecutorHealth(executors, data.sessions, inputs, data.plans)
+        self.health = health = ExecutorHealth(executors, data)
         self.preferences = Preferences(
             executors, inputs, data.rules, data.dag_runs, health, sender.arguments_of
         )

@@ -1,15 +1,16 @@
-"""Finds outliers: executors and nodes on which a function fails, or is slow, while it runs well on others.
+"""Finds the executors and nodes on which a function fails, or is slow, while it runs well on others.
 
-A run is *bad* if it fails, or takes `SLOW_FACTOR` times its function's median. A *place* is an executor or a
-node, and its *streak* is its bad runs of one function since its last good one.
+A *streak* is the failed runs of one function on an executor since its last good one. If all executors of a
+node have a streak, they share one. Slow runs are counted separately, by the same rules.
 
-1. A place is a *suspect* when its streak is unlikely, given the function's usual share of bad runs. The
-   default policy avoids suspects (`policy/default.py`).
-2. Bad inputs often come in a row, so a streak proves nothing. The suspect gets a *trial* of one call whenever
-   others have had some good runs. A good run ends the suspicion.
-3. A suspect whose bad trials are unlikely, too, is an *outlier*. Only outliers are reported. Their next
-   trial comes after a backoff.
-4. If a function has no good runs anywhere, its inputs are the cause, and it has no suspects.
+1. An executor with a streak of `FAILURES_IN_A_ROW` is a *suspect*, which the default policy avoids.
+2. If more than half of the executors have a streak, the inputs are the cause, and each bad run clears the
+   counts of the peers. That takes several bad runs for a streak during which many runs were good.
+3. A suspect gets a *trial* of one call when a peer has succeeded, or after `PATIENCE_S`. Each further trial
+   waits `BACKOFF_FACTOR` times as long as the suspicion has lasted. A good run ends the streak.
+4. A suspect waits only for `PATIENCE_S` if no peer runs the function, because no peer will show how it ends.
+5. A suspect is an *outlier* if it fails a trial after `PROOF` good runs in a row of its peers, or fails
+   `MANY_RUNS` trials. Outliers are reported, and rules 2 and 4 do not excuse them.
 
 These facts are only hints. They are bounded, and a restarted Ingress learns them again.
 """
@@ -25,38 +26,25 @@ from typing import Final, NamedTuple
 
 from ray_sched import policy
 from ray_sched.core.bounded_dict import BoundedDict
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call, count_of
-from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.executors.availability import FAILURES_IN_A_ROW
 from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
-from ray_sched.core.values.inputs import Inputs
 
+PATIENCE_S: Final = 1.0
+BACKOFF_FACTOR: Final = 3
+MAX_BACKOFF_S: Final = 30.0
+MANY_RUNS: Final = 32
+"""`MAX_BACKOFF_S` applies once the peers have had this many good runs. So trials fail few of the calls."""
+PROOF: Final = 8
 SLOW_FACTOR: Final = 3
+"""A run is slow if it takes this many times the median of the function's latest `MANY_RUNS`."""
 LEAST_SLOW_S: Final = 0.02
 """A shorter run is never slow: a busy machine delays messages by as much."""
-RECENT_RUNS: Final = 64
-LEAST_BAD_SHARE: Final = 0.1
-SUSPECT_BELOW: Final = 2e-3
-OUTLIER_BELOW: Final = 2e-5
-"""With `LEAST_BAD_SHARE`, these probabilities mean a streak of three runs, and then five trials."""
-GOOD_RUNS_PER_TRIAL: Final = 6
-FIRST_BACKOFF_S: Final = 0.5
-MAX_BACKOFF_S: Final = 30.0
-MAX_UNCOMPARED_S: Final = 3600.0
-"""The backoff grows up to this time while others run long calls. Otherwise trials would fail most calls."""
-MAX_LONE_FAILURES: Final = 4
-"""Rule 4 applies when a suspect has failed this many calls, and no other executor has run the function."""
-MAX_SLOW_IN_A_ROW: Final = 16
-"""After this many slow runs without a good one, the function itself has become slower."""
 FORGET_S: Final = 600.0
 MAX_FUNCTIONS: Final = 10_000
-FAILED: Final = math.inf
-"""The run time that stands for a failure."""
-
-Place = Address | str
-"""The address of an executor, or the IP address of a node."""
 
 
 class Outlier(NamedTuple):
@@ -70,79 +58,126 @@ class Outlier(NamedTuple):
     """"failing" or "slow"."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Streak:
-    times_s: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_RUNS))
-    executors: set[Address] = field(default_factory=set)
-    sent_at: float = -math.inf
-    """When the last bad run was sent. The calls of one message count as one run."""
-    active_at: float = 0.0
+    length: int = 0
+    node: str = ""
+    """The node whose executors share the streak, if any."""
+    since: float = 0.0
+    """When the suspicion began."""
+    tried_at: float = 0.0
     """When the last bad run ended, or the last trial began."""
-    good_runs: int = 0
-    """The function's `good_runs` at the last bad run."""
-    backoff_s: float = 0.0
-    """Above 0 for a suspect."""
-    bad_trials: int = 0
-    lone_failures: int = 0
-    is_on_trial: bool = False
+    shown: int = 0
+    """The good runs of peers since `tried_at`."""
+    support: int = 0
+    """The good runs of peers during the streak."""
+    proof: int = 0
+    """The good runs in a row of peers, of calls that they got during the suspicion."""
+    rounds: int = 0
+    """The bad runs that have followed a good run of a peer."""
+    lost_s: float = 0.0
+    """How much longer than usual the last slow run took."""
+    excused_at: float = 0.0
+    excused_until: float = 0.0
+    is_suspect: bool = False
     is_outlier: bool = False
 
-    @property
-    def is_failing(self) -> bool:
-        return self.times_s[-1] == FAILED
+    def clear(self) -> None:
+        self.length = self.rounds = 0
+        self.is_suspect = self.is_outlier = False
+
+    def blame_inputs(self, now: float, next_result_at: float) -> None:
+        """Apply rule 2, because a peer has had a bad run."""
+        self.support //= 2
+        if not self.support:
+            self.clear()
+            self.excused_at, self.excused_until = now, max(self.excused_until, next_result_at)
+
+    def excuses(self, call: Call, now: float) -> bool:
+        """Return whether a bad run does not count: its call was already waiting when rule 2 last applied."""
+        return call.came_at <= self.excused_at and now < self.excused_until
+
+    def trial_at(self) -> float:
+        backoff_s = BACKOFF_FACTOR * (self.tried_at - self.since)
+        if not self.shown:
+            return self.tried_at + max(backoff_s, PATIENCE_S)
+        return self.tried_at + min(backoff_s, MAX_BACKOFF_S if self.shown >= MANY_RUNS else math.inf)
 
 
+class _Streaks(dict[Address, _Streak]):
+    """The streaks of one function, either of failed or of slow runs."""
+
+    def suspects(self) -> dict[Address, _Streak]:
+        return {address: streak for address, streak in self.items() if streak.is_suspect}
+
+    def on_good(self, address: Address, call: Call) -> None:
+        if (ended := self.pop(address, None)) is not None:
+            self.update({key: _Streak() for key, each in self.items() if each is ended})
+        for streak in {*self.values()}:
+            streak.shown += 1
+            streak.support += 1
+            streak.proof += call.changed_at >= streak.since
+            streak.excused_until = 0.0
+
+    def on_bad(self, address: Address, call: Call, nodes: dict[str, list[Executor]], now: float) -> None:
+        streak, executors = self.setdefault(address, _Streak()), sum(map(len, nodes.values()))
+        there = [each.address for each in nodes.get(address[0], ())]
+        if 1 < len(there) <= executors / 2 and not streak.node and self._fail_alone(there, executors, call):
+            streak = _Streak(sum(self[each].length for each in there), address[0])
+            self.update(dict.fromkeys(there, streak))
+        if not streak.is_suspect:
+            streak.length += not streak.excuses(call, now)
+            streak.is_suspect, streak.since = streak.length >= FAILURES_IN_A_ROW, now
+            for each in self.values():
+                each.proof = 0
+        streak.rounds += streak.is_suspect and bool(streak.shown)
+        streak.is_outlier |= streak.is_suspect and (streak.proof >= PROOF or streak.rounds >= MANY_RUNS)
+        streak.tried_at, streak.shown = now, 0
+        if 2 * len(self) > executors:
+            for other in {each for each in self.values() if each is not streak and not each.is_outlier}:
+                other.blame_inputs(now, now + SLOW_FACTOR * (now - call.changed_at))
+        self.keep_to_half(executors)
+
+    def _fail_alone(self, node: list[Address], executors: int, call: Call) -> bool:
+        """Return whether a whole node has streaks, while most other executors have no recent one."""
+        others = sum(each.tried_at >= call.came_at for key, each in self.items() if key not in node)
+        return all(each in self for each in node) and 2 * others <= executors - len(node)
+
+    def keep_to_half(self, executors: int) -> None:
+        for streak in sorted(self.suspects().values(), key=lambda each: (each.is_outlier, each.support)):
+            if 2 * len(self.suspects()) > executors:
+                streak.clear()
+
+
+@dataclass(slots=True)
 class _Function:
     """The recent runs of a function on one kind of executor."""
 
-    def __init__(self) -> None:
-        self.streaks: dict[Place, _Streak] = {}
-        self.times_s = deque[float](maxlen=RECENT_RUNS)
-        self.were_bad = deque[bool](maxlen=RECENT_RUNS)
-        """A streak is added to these two only when it ends, so an outlier does not change what is usual."""
-        self.good_runs = 0
-        self.slow_in_a_row = 0
-        self.fails_everywhere = False
+    failing: _Streaks = field(default_factory=_Streaks)
+    slow: _Streaks = field(default_factory=_Streaks)
+    times_s: deque[tuple[Address, float]] = field(default_factory=lambda: deque(maxlen=MANY_RUNS))
+    """The latest run times outside of streaks."""
+    ran_at: float = 0.0
 
-    def is_slow(self, seconds: float) -> bool:
-        is_comparable = seconds >= LEAST_SLOW_S and len(self.times_s) > 0
-        return is_comparable and seconds > SLOW_FACTOR * statistics.median_high(self.times_s)
+    def usual_s(self, address: Address) -> float:
+        """Return the median run time on an executor's peers; its own, if no peer has run the function."""
+        of_peers = [seconds for each, seconds in self.times_s if each != address]
+        return statistics.median_low(of_peers or [seconds for _, seconds in self.times_s] or [math.inf])
 
-    def chance_of(self, bad_runs: int) -> float:
-        """Return the probability of so many bad runs in a row on a healthy executor."""
-        return max(LEAST_BAD_SHARE, sum(self.were_bad) / (len(self.were_bad) or 1)) ** bad_runs
-
-    def has_compared(self, streak: _Streak) -> bool:
-        return self.good_runs - streak.good_runs >= GOOD_RUNS_PER_TRIAL
-
-    def suspects_at(self, address: Address) -> list[_Streak]:
-        """Return the streaks of an executor and of its node, if they are suspects."""
-        streaks = self.streaks.get(address), self.streaks.get(address[0])
-        return [each for each in streaks if each is not None and each.backoff_s]
-
-    def describe(self, streak: _Streak, now: float) -> policy.Suspicion:
-        backoff_s = min(streak.backoff_s, MAX_BACKOFF_S) if self.has_compared(streak) else streak.backoff_s
-        backoff_left_s = max(0.0, streak.active_at + backoff_s - now)
-        may_hurry = not (streak.is_outlier or streak.is_on_trial)
-        needs_trial = self.has_compared(streak) and (may_hurry or not backoff_left_s)
-        lost_s = 0.0
-        if streak.is_outlier and not streak.is_failing:
-            lost_s = max(0.0, min(streak.times_s) - statistics.median_high(self.times_s))
-        return policy.Suspicion(streak.is_failing, lost_s, backoff_left_s, needs_trial)
+    def suspects(self) -> dict[Address, _Streak]:
+        return self.failing.suspects() or self.slow.suspects()  # both together could be more than half
 
 
 class ExecutorHealth:
-    def __init__(self, executors: ExecutorTable, sessions: Sessions, inputs: Inputs, plans: Plans) -> None:
+    def __init__(self, executors: ExecutorTable, data: CallData) -> None:
         self.suspected: Final[dict[tuple[str, str], _Function]] = {}
-        """The functions that have suspects, by kind and name. The heartbeat removes the others."""
+        """The functions that have suspects, by kind and name."""
         self.on_chance: Callable[[], None] = lambda: None
-        """Called when a suspect may get a call again, before its backoff is over."""
+        """Called when calls may no longer need to avoid an executor."""
         self._table = executors
-        self._sessions = sessions
-        self._inputs = inputs
-        self._plans = plans
+        self._data = data
         self._functions = BoundedDict[str, dict[str, _Function]](MAX_FUNCTIONS)
-        """By name and kind. Short functions without recent bad runs are left out, to save their cost."""
+        """By name and kind. Short functions without streaks are left out, to save their cost."""
         self._answered_at: dict[Address, float] = {}
 
     # --- what executors report ---
@@ -154,38 +189,51 @@ class ExecutorHealth:
             return
         if (executor := self._table.executors.get(address)) is None:
             return
-        function = self._function_of(call, executor)
+        function = self._function_of(call, executor, now)
+        function.failing.on_good(address, call)
         seconds = self._run_time_s(calls, executor, now)
-        if seconds is None or not function.is_slow(seconds):
-            self._on_good(function, address, seconds)
-            is_short = max(now - call.changed_at, self._usual_s(call)) < LEAST_SLOW_S
-            if is_short and not function.streaks and not any(function.were_bad):
-                self._forget(call.header.name, executor.kind)
-            return
-        self._on_bad(function, call, executor, seconds, now)
-        function.slow_in_a_row += 1
-        if function.slow_in_a_row >= MAX_SLOW_IN_A_ROW:
-            function.times_s.clear()
-            function.streaks = {place: each for place, each in function.streaks.items() if each.is_failing}
+        usual_s = function.usual_s(address)
+        if seconds is not None and seconds > max(SLOW_FACTOR * usual_s, LEAST_SLOW_S):
+            function.slow.on_bad(address, call, self._table.nodes[executor.kind], now)
+        else:
+            function.slow.on_good(address, call)
+        if seconds is not None and (streak := function.slow.get(address)):
+            streak.lost_s = seconds - usual_s
+        elif seconds is not None:
+            function.times_s.append((address, seconds))
+        self._review(executor.kind, call.header.name, function)
+        is_short = max(now - call.changed_at, self._usual_s(call)) < LEAST_SLOW_S
+        if is_short and not function.failing and not function.slow:
+            self._forget(call.header.name, executor.kind)
 
     def on_failed(self, call: Call, address: Address, now: float) -> None:
-        """Note that a sent call has failed. A repeated failure says more about the call than the executor."""
-        executor = self._table.executors.get(address)
-        if executor is not None and not call.failures:
-            function = self._function_of(call, executor)
-            if not function.fails_everywhere:
-                self._on_bad(function, call, executor, FAILED, now)
+        """Note that a sent call has failed, or a whole batch."""
+        if (executor := self._table.executors.get(address)) is not None:
+            function = self._function_of(call, executor, now)
+            function.failing.on_bad(address, call, self._table.nodes[executor.kind], now)
+            self._review(executor.kind, call.header.name, function)
+            if call.header.retries and self.fails_everywhere(executor.kind, call, now):
+                self.on_chance()
 
-    def _function_of(self, call: Call, executor: Executor) -> _Function:
+    def _review(self, kind: str, name: str, function: _Function) -> None:
+        if self.suspected.pop((kind, name), None) is not None:
+            self.on_chance()
+        if function.suspects():
+            self.suspected[kind, name] = function
+
+    def _function_of(self, call: Call, executor: Executor, now: float) -> _Function:
         by_kind = self._functions.setdefault(call.header.name, {})
         if (function := by_kind.get(executor.kind)) is None:
-            function = by_kind[executor.kind] = _Function()
+            function = by_kind[executor.kind] = self.suspected.get(
+                (executor.kind, call.header.name), _Function()
+            )
             if (usual_s := self._usual_s(call)) < LEAST_SLOW_S:  # its earlier runs were not noted
-                function.times_s.append(usual_s)
+                function.times_s.append((executor.address, usual_s))
+        function.ran_at = now
         return function
 
     def _usual_s(self, call: Call) -> float:
-        return self._table.work_us(self._plans.functions_of(call.header.target)) / 1e6
+        return self._table.work_us(self._data.plans.functions_of(call.header.target)) / 1e6
 
     def _forget(self, name: str, kind: str) -> None:
         del self._functions[name][kind]
@@ -200,143 +248,77 @@ class ExecutorHealth:
             began = max(began, self._answered_at.get(executor.address, began))
             self._answered_at[executor.address] = now
         has_fetched = self._table.cached_keys.fetched_at.get(executor.ip, -math.inf) >= call.changed_at
-        if has_fetched or call.header.affinity or (call.inputs and self._inputs.large(call)):
+        if has_fetched or call.header.affinity or (call.inputs and self._data.inputs.large(call)):
             return None
         return (now - began) / count_of(calls)
-
-    def _on_good(self, function: _Function, address: Address, seconds: float | None) -> None:
-        function.good_runs += 1
-        function.slow_in_a_row = 0
-        function.fails_everywhere = False
-        if function.streaks:
-            self._end_streaks(function, address)
-        function.were_bad.append(False)
-        if seconds is not None:
-            function.times_s.append(seconds)
-
-    def _end_streaks(self, function: _Function, address: Address) -> None:
-        suspects = [each for each in function.streaks.values() if each.backoff_s]
-        has_chance = bool(function.suspects_at(address))
-        function.streaks.pop(address[0], None)
-        streak = function.streaks.pop(address, None)
-        if streak is not None and not streak.is_outlier:
-            function.were_bad.extend([True] * len(streak.times_s))
-            function.times_s.extend([each for each in streak.times_s if each != FAILED])
-        for each in suspects:
-            if not each.is_outlier and function.chance_of(len(each.times_s)) >= SUSPECT_BELOW:
-                each.backoff_s = 0.0  # bad runs have turned out to be common
-            has_chance |= not each.backoff_s or function.good_runs == each.good_runs + GOOD_RUNS_PER_TRIAL
-        if has_chance:
-            self.on_chance()
-
-    def _on_bad(
-        self, function: _Function, call: Call, executor: Executor, seconds: float, now: float
-    ) -> None:
-        places: list[Place] = [executor.address]
-        own, of_node = function.streaks.get(executor.address), function.streaks.get(executor.ip)
-        is_explained = own and own.backoff_s and not (of_node and of_node.backoff_s)
-        if len(self._table.nodes[executor.kind]) > 1 and not is_explained:
-            places.append(executor.ip)
-        if own is not None and own.sent_at == call.changed_at:
-            return
-        for place in places:
-            streak = function.streaks.setdefault(place, _Streak())
-            streak.times_s.append(seconds)
-            streak.executors.add(executor.address)
-            if streak.backoff_s:
-                self._on_bad_again(function, call.header.name, streak)
-            elif function.chance_of(len(streak.times_s)) < SUSPECT_BELOW and (
-                place == executor.address or len(streak.executors) > 1
-            ):
-                streak.backoff_s = FIRST_BACKOFF_S
-                self.suspected[executor.kind, call.header.name] = function
-            streak.sent_at, streak.active_at, streak.good_runs = call.changed_at, now, function.good_runs
-        is_lone = function.streaks[executor.address].lone_failures >= MAX_LONE_FAILURES
-        if is_lone and not self._runs_elsewhere(function, call.header.name):
-            function.fails_everywhere = True
-            function.streaks.clear()
-            self.on_chance()
-
-    def _on_bad_again(self, function: _Function, name: str, streak: _Streak) -> None:
-        """Note a suspect's bad run. It may have been sent before the suspicion, and is then no trial."""
-        if not streak.is_on_trial:
-            return
-        streak.is_on_trial = False
-        most_s = MAX_UNCOMPARED_S if self._runs_elsewhere(function, name) else MAX_BACKOFF_S
-        streak.backoff_s = min(2 * streak.backoff_s, most_s)
-        if function.good_runs > streak.good_runs:
-            streak.lone_failures = 0
-        elif streak.is_failing and not streak.is_outlier:
-            streak.lone_failures += 1
-        if function.has_compared(streak):
-            streak.bad_trials += 1
-            streak.is_outlier |= function.chance_of(streak.bad_trials) < OUTLIER_BELOW
-
-    def _runs_elsewhere(self, function: _Function, name: str) -> bool:
-        """Return whether an executor without a streak has a call of the function, which may yet succeed."""
-        sessions = (
-            each for each in self._sessions.by_address.values() if each.address not in function.streaks
-        )
-        return any(call.header.name == name for each in sessions for call in each.calls.values())
 
     # --- what the scheduler asks ---
 
     def on_sent(self, name: str, executor: Executor, now: float) -> None:
         """Note that an executor gets a call. For a suspect, that is a trial."""
-        for streak in self._suspects_at(name, executor):
-            streak.is_on_trial, streak.active_at = True, now
+        if streak := self._suspicion_of(name, executor):
+            streak.rounds += bool(streak.shown)
+            streak.tried_at, streak.shown = now, 0
+
+    def fails_everywhere(self, kind: str, call: Call, now: float) -> bool:
+        function = self._functions.get(call.header.name, {}).get(kind)
+        return function is not None and any(each.excuses(call, now) for each in function.failing.values())
 
     def is_suspect(self, name: str, executor: Executor) -> bool:
-        return bool(self._suspects_at(name, executor))
+        return self._suspicion_of(name, executor) is not None
 
     def is_in_doubt(self, name: str, executor: Executor) -> bool:
         """Return whether an executor should get one call at a time: it is a suspect, or has just failed."""
         function = self._functions[name].get(executor.kind) if name in self._functions else None
-        if function is None or not function.streaks:
-            return False
-        streak = function.streaks.get(executor.address)
-        return (streak is not None and streak.is_failing) or bool(function.suspects_at(executor.address))
+        return function is not None and (
+            executor.address in function.failing or self.is_suspect(name, executor)
+        )
 
-    def _suspects_at(self, name: str, executor: Executor) -> list[_Streak]:
+    def _suspicion_of(self, name: str, executor: Executor) -> _Streak | None:
         function = self.suspected.get((executor.kind, name))
-        return [] if function is None else function.suspects_at(executor.address)
+        return None if function is None else function.suspects().get(executor.address)
 
     def suspects(self, kind: str, name: str, now: float) -> Iterator[tuple[Executor, policy.Suspicion]]:
-        """Yield the suspects of a function. A node's suspicion comes last, and covers its executors."""
         if (function := self.suspected.get((kind, name))) is None:
             return
-        for place, streak in sorted(function.streaks.items(), key=lambda each: isinstance(each[0], str)):
-            if streak.backoff_s:
-                suspicion = function.describe(streak, now)
-                yield from ((each, suspicion) for each in self._executors_at(kind, place))
+        for address, streak in function.suspects().items():
+            if (executor := self._table.executors.get(address)) is None:
+                continue
+            is_failing = streak is function.failing.get(address)
+            is_proven = streak.is_outlier or streak.shown
+            if is_proven or now < streak.since + PATIENCE_S or self._has_witness(executor, name):
+                backoff_s = max(0.0, streak.trial_at() - now)
+                lost_s = streak.lost_s if streak.is_outlier else 0.0
+                yield executor, policy.Suspicion(is_failing, lost_s, backoff_s, not backoff_s)
+            else:
+                yield executor, policy.Suspicion(is_failing, 0.0, 0.0, needs_trial=False)
 
-    def _executors_at(self, kind: str, place: Place) -> list[Executor]:
-        if isinstance(place, str):
-            return self._table.nodes[kind].get(place, [])
-        return [self._table.executors[place]] if place in self._table.executors else []
+    def _has_witness(self, suspect: Executor, name: str) -> bool:
+        """Return whether a peer runs a function for which an executor is suspected."""
+        names = {other for _, other in self.suspected if self.is_suspect(other, suspect)}
+        sessions, suspects = self._data.sessions.by_address, self.suspected[suspect.kind, name].suspects()
+        peers = (each.address for each in self._table.reporting[suspect.kind] if each.address not in suspects)
+        calls = (call for each in peers if each in sessions for call in sessions[each].calls.values())
+        return any(call.header.name in names for call in calls)
 
     def outliers(self) -> list[Outlier]:
-        """Return the outliers. A suspected node stands for its executors."""
-        found = []
+        found = set()
         for (_, name), function in self.suspected.items():
-            for place, streak in function.streaks.items():
-                about = name.partition(GENERATED_MARK)[0], "failing" if streak.is_failing else "slow"
-                if streak.is_outlier and isinstance(place, str):
-                    found.append(Outlier("node", place, *about))
-                elif streak.is_outlier and not isinstance(place, str):
-                    of_node = function.streaks.get(place[0])
-                    if of_node is None or not of_node.is_outlier:
-                        found.append(Outlier("executor", "{}:{}".format(*place), *about))
-        return sorted({*found})
+            for (ip, tid), streak in function.suspects().items():
+                place = ("node", ip) if streak.node else ("executor", f"{ip}:{tid}")
+                reason = "failing" if streak is function.failing.get((ip, tid)) else "slow"
+                if streak.is_outlier:
+                    found.add(Outlier(*place, name.partition(GENERATED_MARK)[0], reason))
+        return sorted(found)
 
     def tick(self, now: float) -> None:
-        """Forget suspects that are gone, or have had no call for long. Call this at each heartbeat."""
-        self._answered_at = {key: at for key, at in self._answered_at.items() if key in self._table.executors}
+        """Forget suspects that are gone, or whose function is no longer run. Call this at each heartbeat."""
+        executors = self._table.executors
+        self._answered_at = {key: at for key, at in self._answered_at.items() if key in executors}
         for (kind, name), function in [*self.suspected.items()]:
-            function.streaks = {
-                place: streak
-                for place, streak in function.streaks.items()
-                if now < streak.active_at + streak.backoff_s + FORGET_S and self._executors_at(kind, place)
-            }
-            if not any(each.backoff_s for each in function.streaks.values()):
-                del self.suspected[kind, name]
+            for streaks in function.failing, function.slow:
+                for address, streak in [*streaks.items()]:
+                    if address not in executors or now > max(streak.trial_at(), function.ran_at) + FORGET_S:
+                        del streaks[address]
+                streaks.keep_to_half(len(self._table.reporting[kind]))
+            self._review(kind, name, function)

@@ -127,6 +127,10 @@ class ReadOnlyQueuedCall(ReadOnlyCall):
         return [*map(self._views.at, self._preferences.failures_of(self._call))]
 
     @property
+    def fails_everywhere(self) -> bool:
+        return self._preferences.health.fails_everywhere(self._kind, self._call, self._views.now)
+
+    @property
     def suspects(self) -> Mapping[policy.ExecutorView, policy.Suspicion]:
         health, views = self._preferences.health, self._views
         if not health.suspected:

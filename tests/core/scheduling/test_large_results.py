@@ -65,15 +65,15 @@ def test_an_idle_machine_takes_a_call_that_has_waited_as_long_as_its_inputs_trav
     assert group.tids(group.needs("c", "a")) == [1], "it has a copy now"
 
 
-@pytest.mark.parametrize(("waiting", "moved"), [(3, 0), (30, 1)])
-def test_it_takes_none_from_a_machine_that_will_soon_have_run_all(waiting: int, moved: int) -> None:
+@pytest.mark.parametrize("waiting", [3, 30])
+def test_the_wait_does_not_start_again_when_another_call_leaves_the_queue(waiting: int) -> None:
     group, busy = busy_with_a_result()
     for number in range(waiting):
         group.needs(str(number), "a", name="step")
     group.table.set_run_time("step", 100_000)
     group.later(2)
     assert ids(group.finish(busy)) == ["0"]
-    assert len(group.join(1, ip=ip(1))) == moved
+    assert len(group.join(1, ip=ip(1))) == 1
 
 
 def test_a_machine_with_other_work_takes_it_much_later() -> None:

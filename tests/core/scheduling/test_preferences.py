@@ -336,6 +336,6 @@ def test_calls_stay_with_a_cloudburst_executor_that_needs_less_than_a_miss_for_t
     for number in range(9):
         group.refer_to(0, number)
     for _ in range(9):
-        group.later(0.2)
+        group.later(CLOUDBURST_MISS_S / 10)
         group.is_free(0)
     assert group.sent() == [(ip(0), ip(0))] * 9

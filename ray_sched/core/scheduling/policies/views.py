@@ -269,6 +269,10 @@ class ReadOnlyCall:
         return ()
 
     @property
+    def fails_everywhere(self) -> bool:
+        return False
+
+    @property
     def suspects(self) -> Mapping[policy.ExecutorView, policy.Suspicion]:
         return {}
 
