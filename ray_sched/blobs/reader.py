@@ -1,7 +1,8 @@
 """Opens all large values: results, arguments, and the variables of functions.
 
 A reader looks on its own machine, then asks the machines or the program that have the value, and then the
-store. An executor leaves a copy for the next reader. Without space for that, the value is in its own memory.
+store. An executor leaves a copy for the next reader, also for those on other machines (`copies.py`). Without
+space for that, the value is in its own memory.
 
 The last place of a result is its call's result key. Anybody may overwrite that key, so its value counts only
 if it has the result's digest.
@@ -12,19 +13,20 @@ from __future__ import annotations
 import contextlib
 import enum
 import time
-from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from blake3 import blake3
 
 from ray_sched.blobs import shared_files
+from ray_sched.blobs.copies import Copy, Source
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
-from ray_sched.blobs.transfers import Fetcher
+from ray_sched.blobs.transfers import Fetcher, RedirectError
 from ray_sched.errors import LatticeMismatchError
 from ray_sched.wire import cloudburst_pb2 as cb
 
-T = TypeVar("T")
 Store = Callable[[str], bytes | None]
 """Returns the value at a store key, if it exists."""
 
@@ -86,6 +88,7 @@ class Reader:
         make_copy: Creates a local file, calls `write` to fill it, and returns its content; None if such a
             value gets no file. It raises OSError if there is no space.
         avoid_s: Time for which a server that could not be reached is not asked again.
+        offer: Serves a copy to other machines, and returns where they find it.
     """
 
     def __init__(
@@ -94,7 +97,9 @@ class Reader:
         folders: Callable[[], Iterable[ResultFolder]],
         make_copy: Callable[[Ref, Callable[[int], None]], Content | None] = lambda ref, write: None,
         avoid_s: float = 0.0,
+        offer: Callable[[Copy], Source | None] = lambda copy: None,
     ) -> None:
+        self._offer = offer
         self._fetcher = fetcher
         self._folders = folders
         self._make_copy = make_copy
@@ -109,12 +114,14 @@ class Reader:
         """Return the content of a value, and where it was. Raises as `open` does."""
         if (content := self._here(ref)) is not None:
             return Opened(content, was_fetched=False, is_cached=True)
-        was_fetched = False
+        copy: Copy | None = None
 
         def write(file: int) -> None:
-            nonlocal was_fetched
-            was_fetched = True
-            self._write(ref, store, file)
+            nonlocal copy
+            if copy is not None:  # the first file had no space
+                copy.end(None)
+            copy = Copy()
+            self._write(ref, store, file, copy)
 
         try:
             content = self._make_copy(ref, write)
@@ -122,10 +129,12 @@ class Reader:
             raise
         except OSError:  # there is no space
             content = None
+        finally:
+            if copy is not None:
+                copy.end(content)
         if content is not None:
-            return Opened(content, was_fetched, is_cached=True)
-        content = self._from_origins(ref, self._fetcher.read) or _stored(ref, store)
-        return Opened(content, was_fetched=True, is_cached=False)
+            return Opened(content, was_fetched=copy is not None, is_cached=True)
+        return Opened(self._in_memory(ref, store), was_fetched=True, is_cached=False)
 
     def _here(self, ref: Ref) -> Content | None:
         if ref.kind is Kind.ARGUMENT:
@@ -136,28 +145,51 @@ class Reader:
                 return folder.content_of(ref.name)
         return None
 
-    def _write(self, ref: Ref, store: Store, file: int) -> None:
+    def _write(self, ref: Ref, store: Store, file: int, copy: Copy) -> None:
         """Fill an open file with a value from elsewhere."""
 
-        def copy(origin: str, name: str) -> bool:
-            self._fetcher.get(origin, name, lambda chunk, at, size: shared_files.write_at(file, chunk, at))
-            return True
+        def write(chunk: memoryview, at: int, size: int) -> None:
+            shared_files.write_at(file, chunk, at)
+            copy.on_written(file, at + len(chunk), size)
 
-        if not self._from_origins(ref, copy):
-            shared_files.write_parts(file, _stored(ref, store).parts)
-
-    def _from_origins(self, ref: Ref, fetch: Callable[[str, str], T]) -> T | None:
-        """Return what `fetch` returns for the first origin that has a value."""
-        now = time.monotonic()
-        self._avoided = avoided = {each: until for each, until in self._avoided.copy().items() if until > now}
-        for origin in [each for each in ref.origins if each not in avoided]:
-            try:
-                return fetch(origin, ref.name)
-            except FileNotFoundError:
+        sources = deque(Source(origin, ref.name) for origin in ref.origins)
+        own = self._offer(copy) if sources else None
+        while sources:
+            source = sources.popleft()
+            if self._is_avoided(source.origin):
                 continue
-            except (ConnectionError, TimeoutError):
-                avoided[origin] = now + self._avoid_s
-        return None
+            with self._trying(source.origin):
+                try:
+                    self._fetcher.get(*source, write, own)
+                    return
+                except RedirectError as redirect:
+                    sources.extendleft(reversed([*redirect.sources, source]))
+            own = None  # in two trees, readers could wait for each other
+            copy.on_restart()
+        content = _stored(ref, store)
+        shared_files.write_parts(file, content.parts, content.note)
+
+    def _in_memory(self, ref: Ref, store: Store) -> Content:
+        for origin in ref.origins:
+            if not self._is_avoided(origin):
+                with self._trying(origin):
+                    return self._fetcher.read(origin, ref.name)
+        return _stored(ref, store)
+
+    def _is_avoided(self, origin: str) -> bool:
+        return self._avoided.get(origin, 0.0) > time.monotonic()
+
+    @contextlib.contextmanager
+    def _trying(self, origin: str) -> Iterator[None]:
+        """Suppress the errors of a server that lacks a value, or cannot be reached."""
+        try:
+            yield
+        except FileNotFoundError:
+            pass
+        except (ConnectionError, TimeoutError):
+            now = time.monotonic()
+            avoided = {each: until for each, until in self._avoided.items() if until > now}
+            self._avoided = avoided | {origin: now + self._avoid_s}
 
 
 def _stored(ref: Ref, store: Store) -> Content:

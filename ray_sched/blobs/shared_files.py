@@ -368,6 +368,7 @@ class Content:
             content = _mapped_file(os.open(source, os.O_RDONLY | os.O_CLOEXEC), source)
         else:
             content = memoryview(source)
+        self.path = source if isinstance(source, str) else ""
         self.note, count = HEAD.unpack_from(content)
         sizes = struct.unpack_from(f"={count}Q", content, HEAD.size)
         starts = _starts(sizes)
@@ -380,6 +381,7 @@ class Content:
         """Wrap parts without copying them. The result's `whole` supports only `len`, slices and `bytes`."""
         content = cls.__new__(cls)
         content.note, content.parts, content.whole = 0, parts, _Joined(parts)
+        content.path = ""
         return content
 
     def load(self) -> Any:

@@ -7,8 +7,12 @@ A request is one frame. Each reply is one or more messages; a single empty one m
 
 | request | reply |
 | --- | --- |
-| `TOKEN get NAME START` | the blob's size, and then `RANGE_BYTES` from `START` on, in chunks |
+| `TOKEN get NAME START` | `SIZE END`, and then the bytes from `START` to `END`, in chunks |
+| `TOKEN get NAME 0 COPY` | the same, or `try` and a line for each copy to try first (see `copies.py`) |
 | `TOKEN VERB NAME` | a text: the server's owner chooses the verbs |
+
+`COPY` is the reader's own origin, and the name of its copy there. `END` equals `START` while the server is
+still waiting for these bytes itself.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ import secrets
 import selectors
 import threading
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
@@ -30,7 +35,9 @@ import zmq
 import zmq.utils.garbage
 
 from ray_sched.blobs import shared_files
+from ray_sched.blobs.copies import SPREAD_BYTES, Copy, Source, Trees
 from ray_sched.errors import BadMessageError
+from ray_sched.sleeping import sleep
 from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_EXECUTORS
@@ -53,9 +60,21 @@ LOOK_S: Final = 0.2
 MAX_REQUEST_BYTES: Final = 1000
 MAX_IDLE: Final = 32
 """The most connections that stay open for the next transfer."""
+MAX_COPIES: Final = 1000
+"""How many of its latest copies a server offers."""
+ARRIVAL_S: Final = 0.02
+"""The delay between requests for bytes that the server is still waiting for."""
+TRY: Final = b"try"
 
 Write = Callable[[memoryview, int, int], None]
 """Takes a chunk, its position, and the size of the blob."""
+
+
+class RedirectError(Exception):
+    """The origin has asked its reader to try other copies first."""
+
+    def __init__(self, sources: list[Source]) -> None:
+        self.sources = sources
 
 
 class BlobServer:
@@ -76,6 +95,8 @@ class BlobServer:
         users: Users = ALL_USERS,
     ) -> None:
         self._content_of, self._verbs, self._on_idle = content_of, verbs or {}, on_idle
+        self._trees = Trees()
+        self._copies = OrderedDict[str, Copy]()
         self._token = secrets.token_hex(8)
         self._context = new_context()
         self._authenticator = Authenticator(self._context, keys, users)
@@ -95,6 +116,13 @@ class BlobServer:
         self._is_closed, self._waker = False, Waker()
         self._thread = threading.Thread(target=self._run, name="blobs", daemon=True)
         self._thread.start()
+
+    def offer(self, copy: Copy) -> Source:
+        """Serve a copy from now on, and return where others find it."""
+        self._copies[copy.name] = copy
+        if len(self._copies) > MAX_COPIES:
+            self._copies.popitem(last=False)
+        return Source(self.origin, copy.name)
 
     def close(self) -> None:
         if not self._is_closed:
@@ -118,17 +146,36 @@ class BlobServer:
     def _serve(self, peer: bytes, request: bytes) -> None:
         replies: list[bytes | memoryview] = [b""]
         with contextlib.suppress(OSError, ValueError, KeyError):
-            token, verb, name, *start = request.decode().split()
+            token, verb, name, *rest = request.decode().split()
             if not hmac.compare_digest(token.encode(), self._token.encode()):
                 raise PermissionError
             if verb == "get":
-                whole, [first] = self._content_of(name).whole, map(int, start)
-                starts = range(max(0, first), min(first + RANGE_BYTES, len(whole)), CHUNK_BYTES)
-                replies = [b"%d" % len(whole), *(whole[at : at + CHUNK_BYTES] for at in starts)]
+                start, *copy = rest
+                reader = Source(" ".join(copy[:-1]), copy[-1]) if copy else None
+                replies = self._get(name, max(0, int(start)), reader)
             else:
                 replies = [self._verbs[verb](name).encode()]
         for reply in replies:
             self._socket.send_multipart([peer, reply], copy=False)
+
+    def _get(self, name: str, start: int, reader: Source | None) -> list[bytes | memoryview]:
+        try:
+            available, size = self._available(name)
+        except FileNotFoundError:  # earlier readers may have found it elsewhere
+            available, size = None, SPREAD_BYTES
+        if reader is not None and size >= SPREAD_BYTES and (sources := self._trees.join(name, reader)):
+            return [b"\n".join([TRY, *(" ".join(each).encode() for each in sources)])]
+        if available is None:
+            raise FileNotFoundError(name)
+        end = max(start, min(start + RANGE_BYTES, len(available)))
+        chunks = [available[at : min(at + CHUNK_BYTES, end)] for at in range(start, end, CHUNK_BYTES)]
+        return [b"%d %d" % (size, end), *chunks]
+
+    def _available(self, name: str) -> tuple[memoryview, int]:
+        if (copy := self._copies.get(name)) is not None:
+            return copy.available()
+        whole = self._content_of(name).whole
+        return whole, len(whole)
 
 
 class Fetcher:
@@ -145,14 +192,15 @@ class Fetcher:
         with self._connection(origin) as (socket, token):
             return _request(socket, f"{token} {verb} {name}").decode()
 
-    def get(self, origin: str, name: str, write: Write) -> None:
+    def get(self, origin: str, name: str, write: Write, copy: Source | None = None) -> None:
+        """Fetch a blob. With the reader's own `copy`, this may raise RedirectError instead."""
         with self._connection(origin) as (socket, token):
-            done, size = 0, 1
-            while done < size:
-                size = int(_request(socket, f"{token} get {name} {done}"))
-                for at in range(done, min(done + RANGE_BYTES, size), CHUNK_BYTES):
-                    write(_reply(socket).buffer, at, size)
-                done += RANGE_BYTES
+            reply = _request(socket, " ".join([token, "get", name, "0", *(copy or ())]))
+            if not reply.startswith(TRY):
+                _receive(socket, f"{token} get {name}", reply, write)
+                return
+        lines = reply.decode(errors="replace").splitlines()[1:]
+        raise RedirectError([Source(*line.rpartition(" ")[::2]) for line in lines])
 
     def read(self, origin: str, name: str) -> shared_files.Content:
         """Return a blob in the memory of this process."""
@@ -251,6 +299,24 @@ def _wait(socket: Socket, event: int, timeout_s: float, waker: Waker | None = No
             if socket.poll(0, event):
                 return True
     return False
+
+
+def _receive(socket: Socket, request: str, reply: bytes, write: Write) -> None:
+    """Receive the bytes that a first `reply` has announced, and request the others."""
+    done, progress_at = 0, time.monotonic()
+    while True:
+        size, end = map(int, reply.split())
+        for at in range(done, end, CHUNK_BYTES):
+            write(_reply(socket).buffer, at, size)
+        if 0 < size <= end:
+            return
+        if end > done:
+            done, progress_at = end, time.monotonic()
+        elif time.monotonic() - progress_at > SILENT_S:
+            raise TimeoutError(f"the server has received nothing for {SILENT_S:g} s")
+        else:
+            sleep(ARRIVAL_S)
+        reply = _request(socket, f"{request} {done}")
 
 
 def _request(socket: Socket, request: str) -> bytes:

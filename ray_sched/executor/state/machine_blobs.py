@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final
 
 from ray_sched.blobs import shared_files
+from ray_sched.blobs.copies import Copy, Source
 from ray_sched.blobs.machine_cache import MachineCache
 from ray_sched.blobs.reader import Kind, NowhereError, Opened, Reader, Ref
 from ray_sched.blobs.result_folder import ResultFolder
@@ -51,7 +52,7 @@ class MachineBlobs:
         self.log = base.load.cache
         self.cache = MachineCache(ip, config.executor.cache_bytes, self.log.evicted)
         self._fetcher = Fetcher(base.keys)
-        self._reader = Reader(self._fetcher, self._folders, self._make_copy)
+        self._reader = Reader(self._fetcher, self._folders, self._make_copy, offer=self._offer)
         self._ip = ip
         self._kvs = base.kvs
         self._on_kept = on_kept
@@ -62,10 +63,6 @@ class MachineBlobs:
         """Whether the results of long calls go to the store. An Anna would keep them for ever."""
         self._keeping: dict[str, list[pb.BlobWrite]] = {}
         """The blobs to send to the store, each with its writes. Without any, the blob is uploaded."""
-        """The blobs that have to go to the store, each with its write order.
-
-        With None, it is copied as is.
-        """
         self._written = deque[tuple[str, str]](maxlen=MAX_WRITTEN)
         """The blobs of the latest writes. A repeated order must not undo what others have written since."""
         self._idle = threading.Condition(threading.Lock())
@@ -125,6 +122,9 @@ class MachineBlobs:
 
     def _folders(self) -> list[ResultFolder]:
         return [self._folder()] if self.origin else []
+
+    def _offer(self, copy: Copy) -> Source | None:
+        return None if self._server is None else self._server.offer(copy)
 
     def _make_copy(self, ref: Ref, write: Callable[[int], None]) -> shared_files.Content | None:
         """Let one executor of this machine fetch a value, while the others wait."""
