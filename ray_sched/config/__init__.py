@@ -281,7 +281,9 @@ class ExecutorConfig:
 
 @dataclass(frozen=True)
 class KvsConfig:
-    host: str = setting("embedded", "`embedded`, or the address of an Anna routing tier.", kind="address")
+    host: str = setting(
+        "embedded", "`embedded`, or the address or name of an Anna routing tier.", kind="host"
+    )
     path: str = setting(
         "",
         "The file in which the embedded store and the jobs are persisted. If empty, `ray-sched up` uses a "

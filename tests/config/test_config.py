@@ -384,3 +384,9 @@ def test_the_variables_of_a_kubernetes_service_are_no_settings(service: str) -> 
     assert load(None, variables | {"RAY_SCHED_WEB_PORT": "81"}, {}).web.port == 81
     with pytest.raises(ConfigError, match="unknown setting RAY_SCHED_HTTP_PORT"):
         load(None, variables | {"RAY_SCHED_HTTP_PORT": "81"}, {})
+
+
+def test_the_name_of_a_routing_tier_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.gethostbyname", lambda name: "127.0.5.5")
+    config = load({"scheduler": {"routing_address": "routing.test"}, "mgmt_ip": "mgmt.test"}, {}, {})
+    assert (config.kvs_host, config.mgmt) == ("routing.test", "127.0.5.5")

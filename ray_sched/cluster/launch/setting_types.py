@@ -299,9 +299,16 @@ def _address(value: str) -> str:
     return str(ip)
 
 
+def _host(value: str) -> str:
+    """Return an address, or a name that resolves to one. The addresses of a load balancer change."""
+    address = _address(value)
+    return value if value != "localhost" and re.search("[A-Za-z]", value) else address
+
+
 _CHECKS: Final[dict[str, Callable[[str], str]]] = {
     "": str,
     "address": _address,
+    "host": _host,
     "file": _file,
     "folder": _folder,
     "listen address": lambda value: value if value == ALL_ADDRESSES else _address(value),
