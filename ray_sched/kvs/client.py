@@ -272,7 +272,7 @@ class KvsClient:
             return self._submit(
                 write_large(self._exchange, key, lattice, ttl_s, replaces=replaces, unless=unless)
             )
-        return self._submit(write(Operation.put({key: lattice}, ttl_s, replaces=replaces, unless=unless)))
+        return self._write({key: lattice}, ttl_s, replaces, unless)
 
     def put_many_future(
         self, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False
@@ -280,14 +280,23 @@ class KvsClient:
         """Write lattices like `put_future`, in one operation. If there are several, each has to be small."""
         if len(lattices) == 1:
             return self.put_future(*next(iter(lattices.items())), ttl_s, replaces=replaces)
-        return self._submit(write(Operation.put(lattices, ttl_s, replaces=replaces)))
+        return self._write(lattices, ttl_s, replaces, "")
+
+    def _write(
+        self, lattices: Mapping[str, Lattice], ttl_s: int, replaces: bool, unless: str
+    ) -> Future[None]:
+        operation = Operation.put(lattices, ttl_s, replaces=replaces, unless=unless)
+        if self._exchange.has_replicas:
+            timestamps = [each.timestamp for each in lattices.values() if isinstance(each, LWW)]
+            operation.min_s = max(map(self._timestamps.lead_s, timestamps), default=0.0)
+        return self._submit(write(operation))
 
     def put_bytes_future(self, key: str, value: bytes) -> Future[None]:
         return self.put_future(key, self.last_write(key, value), replaces=True)
 
     def last_write(self, key: str, value: bytes) -> LWW:
         """Return the lattice that `put_bytes` writes, for callers that may have to write it again."""
-        return LWW(self._timestamps.next(key), value)
+        return LWW(self._timestamps.next(key, avoids_tie=self._exchange.has_replicas), value)
 
     def take_silence(self, seconds: float) -> bool:
         """Return whether the store has been silent for `seconds` since a request. If so, reset the timer."""

@@ -11,6 +11,10 @@ Each answer is a message of its own to one of the client's ports, so requests ha
 only some of the keys that were asked for, come late, or never come. What is still missing is requested again,
 with new ids, after a backoff. So a write may arrive twice. Late answers count, too.
 
+Anna may keep a key on several servers, which exchange their changes only every 10 s. So a write goes to one
+*replica* after the other, and so does a read until it finds the key. A replica that does not answer is left
+out if another one has answered.
+
 `Exchange` decides what to send and what answers mean: it takes operations, messages and times, and returns
 effects, which `ray_sched.kvs.client` carries out.
 """
@@ -84,6 +88,8 @@ class Operation:
 
     only_locates: bool = False
     """True if the operation is done when the servers are known."""
+    min_s: float = 0.0
+    """The least time from the last try to the end of the operation."""
 
     results: Results = field(default_factory=dict)
     """The answers so far. None if the key does not exist, was written, or is in `offers` or `left_out`."""
@@ -102,6 +108,10 @@ class Operation:
     """Pending keys whose servers were requested from the routing tier."""
     servers: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """The servers of the other pending keys."""
+    asked: dict[str, set[str]] = field(default_factory=dict)
+    """The replicas of each key that have answered or timed out."""
+    answers: dict[str, anna.KeyTuple] = field(default_factory=dict)
+    """For pending keys, the answer of a replica. It counts if the next replica does not answer."""
     requests: int = 0
     """How many requests this try has sent."""
     request_ids: list[str] = field(default_factory=list)
@@ -225,6 +235,8 @@ class Exchange:
         """The size of the parts in which servers take large values; 0 if they take none, or none is known
         yet.
         """
+        self.has_replicas = False
+        """True once the routing tier has named several servers for a key."""
         self._timers: list[tuple[float, int]] = []
         """A heap of (due, operation number). Entries of finished operations and earlier tries are skipped."""
         self._numbers = itertools.count(1)
@@ -265,14 +277,17 @@ class Exchange:
             operation = self._operations[heapq.heappop(self._timers)[1]]
             silent = {address for address in operation.pending.values() if address}
             if not silent:
-                effects += self._try(operation, now)
+                effects += self._try(operation, now) if operation.pending else self._finish(operation)
                 continue
             # The server may have been replaced by one elsewhere, or the connection may be dead.
             self._servers_of_all = ()
-            for key in operation.pending:
+            for key, address in [*operation.pending.items()]:
                 self._servers.pop(key, None)
+                operation.asked.setdefault(key, set()).add(address)
+                if key in operation.answers:
+                    self._add_result(operation, operation.answers[key])
             effects += [Reconnect(address, operation.tried_at) for address in sorted(silent)]
-            effects += self._retry(operation, now)
+            effects += self._retry(operation, now) if operation.pending else self._finish(operation)
         return effects
 
     def on_addresses(self, message: bytes, now: float) -> list[Effect]:
@@ -288,6 +303,7 @@ class Exchange:
             if found.ips and answer.error == anna.NO_ERROR:
                 operation.unlocated.discard(found.key)
                 operation.servers[found.key] = tuple(found.ips)
+                self.has_replicas |= len(found.ips) > 1
                 if not self._servers_of_all:
                     self._servers[found.key] = operation.servers[found.key]
                     self._servers.move_to_end(found.key)
@@ -297,7 +313,7 @@ class Exchange:
             for key in list(operation.unlocated):
                 self._no_server(operation, key)
         if not operation.unlocated:
-            return self._request_values(operation, now)
+            return self._request_values(operation, operation.servers, now)
         if operation.requests == 1 and len(operation.tuples) > 1:
             # When Anna's routing tier has to look up a key elsewhere, it answers for that key alone and
             # forgets the others of the request.
@@ -308,17 +324,25 @@ class Exchange:
         if (matched := self._match(anna.KeyResponse, message)) is None:
             return []
         answer, operation, is_current = matched
+        for_next_replica = []
         for result in answer.tuples:
             if result.invalidate or result.error == anna.WRONG_THREAD:
                 self._servers.pop(result.key, None)
             server = operation.pending.get(result.key)
             if server is None:  # another answer had it
                 continue
-            if result.error not in RETRIED_ERRORS:
+            if self.has_replicas and is_current and server and _goes_on(operation, result, server):
+                operation.asked.setdefault(result.key, set()).add(server)
+                operation.answers[result.key] = result
+                for_next_replica.append(result.key)
+            elif result.error not in RETRIED_ERRORS:
                 self._add_result(operation, result)
             elif is_current and server:
                 reason = f"{server} returned {anna.AnnaError.Name(result.error)} for {result.key!r}"
                 self._refuse(operation, result.key, reason)
+        if for_next_replica:
+            self._start_timeout(operation, now)
+            return self._request_values(operation, for_next_replica, now)
         # After a late answer, the next try goes on, or begins after a backoff.
         return self._settle(operation, now) if is_current or not operation.pending else []
 
@@ -335,8 +359,7 @@ class Exchange:
         operation.tries += 1
         operation.tried_at = now
         operation.refusal = ""
-        sent_bytes = sum(len(operation.tuples[key].payload) for key in operation.pending)
-        self._set_timer(operation, now + self._timeout_s + sent_bytes / SLOWEST_BYTES_PER_S)
+        self._start_timeout(operation, now)
         operation.requests = 0
         if self._servers_of_all:
             operation.servers = dict.fromkeys(operation.pending, self._servers_of_all)
@@ -347,7 +370,11 @@ class Exchange:
         operation.unlocated = operation.pending.keys() - operation.servers.keys()
         if operation.unlocated:
             return self._request_servers(operation, one_by_one=operation.tries > 1)
-        return self._request_values(operation, now)
+        return self._request_values(operation, operation.servers, now)
+
+    def _start_timeout(self, operation: Operation, now: float) -> None:
+        sent_bytes = sum(len(operation.tuples[key].payload) for key in operation.pending)
+        self._set_timer(operation, now + self._timeout_s + sent_bytes / SLOWEST_BYTES_PER_S)
 
     def _request_servers(self, operation: Operation, *, one_by_one: bool) -> list[Effect]:
         effects: list[Effect] = []
@@ -363,13 +390,16 @@ class Exchange:
             effects.append(SendRequest(address, request.SerializeToString()))
         return effects
 
-    def _request_values(self, operation: Operation, now: float) -> list[Effect]:
-        """Send one request to each server. For keys with several servers, pick one at random."""
+    def _request_values(self, operation: Operation, keys: Iterable[str], now: float) -> list[Effect]:
+        """Send one request to each server. Of a key's replicas, pick one that was not asked yet."""
         if operation.only_locates:
             return self._finish(operation)
         requests: dict[str, anna.KeyRequest] = {}
-        for key, servers in operation.servers.items():
-            address = servers[0] if len(servers) == 1 else self._rng.choice(servers)
+        for key in keys:
+            servers = operation.servers[key]
+            address = (
+                servers[0] if len(servers) == 1 else self._rng.choice(_unasked(operation, key) or servers)
+            )
             operation.pending[key] = address
             request = requests.get(address)
             if request is None:
@@ -443,7 +473,10 @@ class Exchange:
     def _settle(self, operation: Operation, now: float) -> list[Effect]:
         """Finish the operation if all results are there; retry it if no answer is awaited any more."""
         if not operation.pending:
-            return self._finish(operation)
+            if now >= operation.tried_at + operation.min_s:
+                return self._finish(operation)
+            self._set_timer(operation, operation.tried_at + operation.min_s)
+            return []
         return [] if any(operation.pending.values()) else self._retry(operation, now)
 
     def _retry(self, operation: Operation, now: float) -> list[Effect]:
@@ -488,6 +521,18 @@ class Exchange:
     def _set_timer(self, operation: Operation, due: float) -> None:
         operation.due = due
         heapq.heappush(self._timers, (due, operation.number))
+
+
+def _unasked(operation: Operation, key: str) -> list[str]:
+    asked = operation.asked.get(key, ())
+    return [server for server in operation.servers.get(key, ()) if server not in asked]
+
+
+def _goes_on(operation: Operation, result: anna.KeyTuple, server: str) -> bool:
+    """Return whether a further replica gets a key's request, after this answer of `server`."""
+    expected = anna.NO_ERROR if operation.type == anna.PUT else anna.KEY_DNE
+    has_others = any(other != server for other in _unasked(operation, result.key))
+    return has_others and _error_in(operation, result) == expected
 
 
 def _lattice_in(result: anna.KeyTuple) -> Lattice:

@@ -3,6 +3,9 @@
 A timestamp is the Unix time in tenths of a second. A finer scale would win against all values of the
 Cloudburst clients for ever, and counting up would win against their later writes. So two writes within 100 ms
 may have the same timestamp. Stores then keep the one that arrives later.
+
+Replicas may also get the earlier write from each other, after the later one. So with replicas, a key's second
+write in one tenth takes the next timestamp, and lasts until the clock has reached it.
 """
 
 from __future__ import annotations
@@ -56,16 +59,21 @@ class Timestamps:
                 if len(self._last) > MAX_READ_AHEAD:
                     del self._last[next(iter(self._last))]
 
-    def next(self, key: str) -> int:
+    def next(self, key: str, *, avoids_tie: bool = False) -> int:
         """Return the timestamp for a write of the key."""
         with self._lock:
-            now = self._now()
-            timestamp = max(now, self._last.get(key, 0))
+            now, last = self._now(), self._last.get(key, 0)
+            timestamp = now + 1 if avoids_tie and last == now else max(now, last)
             self._last[key] = timestamp
             if len(self._last) > self._prune_at:
                 self._last = {known: last for known, last in self._last.items() if last >= now}
                 self._prune_at = max(PRUNE_AT, 2 * len(self._last))
             return timestamp
+
+    def lead_s(self, timestamp: int) -> float:
+        """Return the time until the clock reaches a timestamp, if that is the next one; otherwise 0."""
+        lead_s = timestamp / PER_SECOND - self._clock()
+        return lead_s if 0 < lead_s <= 1 / PER_SECOND else 0.0
 
     def _now(self) -> int:
         return timestamp_of(self._clock())

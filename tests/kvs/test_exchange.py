@@ -274,3 +274,59 @@ def test_all_routing_threads_are_used() -> None:
         client.get(f"k{number}")
         used |= {*client.servers}
     assert used == {f"tcp://10.0.0.1:{port}" for port in range(6450, 6454)}
+
+
+# --- replicas ---
+
+
+def with_replicas(operation: Operation) -> tuple[Client, str]:
+    """Return a client that has asked one of the key's two servers, and the other server."""
+    client = Client()
+    client.start(operation)
+    client.locate({"k": [ONE, TWO]})
+    return client, ({ONE, TWO} - {*client.servers}).pop()
+
+
+WRITTEN = anna.KeyTuple(key="k", lattice_type=anna.LWW)
+MISSING = anna.KeyTuple(key="k", error=anna.KEY_DNE)
+FOUND = anna.KeyTuple(key="k", lattice_type=anna.LWW, payload=LWW(1, b"v").serialize())
+
+
+@pytest.mark.parametrize("second_answers", [True, False])
+def test_a_write_goes_to_each_replica_that_answers(second_answers: bool) -> None:
+    client, other = with_replicas(Operation.put({"k": LWW(1, b"v")}))
+    client.answer(client.requests[0], WRITTEN)
+    assert (client.servers, client.completed) == ([other], [])
+    client.answer(client.requests[0], WRITTEN) if second_answers else client.wait()
+    assert [each.error for each in client.completed] == [None]
+
+
+def test_a_replica_that_has_timed_out_is_left_out() -> None:
+    client, other = with_replicas(Operation.put({"k": LWW(1, b"v")}))
+    client.wait()
+    client.wait()
+    client.locate({"k": [ONE, TWO]})
+    assert client.servers == [other]
+    client.answer(client.requests[0], WRITTEN)
+    assert [each.error for each in client.completed] == [None]
+
+
+@pytest.mark.parametrize("answers", [[FOUND], [MISSING, FOUND], [MISSING, MISSING]])
+def test_a_read_asks_replicas_until_one_has_the_key(answers: list[anna.KeyTuple]) -> None:
+    client, _ = with_replicas(operation := Operation.get(["k"]))
+    for answer in answers:
+        assert client.completed == []
+        client.answer(client.requests[0], answer)
+    assert len(client.completed) == 1
+    assert operation.results == {"k": LWW(1, b"v") if FOUND in answers else None}
+
+
+def test_an_operation_lasts_for_its_least_time() -> None:
+    client, operation = Client(), Operation.put({"k": LWW(1, b"v")})
+    operation.min_s = 0.07
+    client.start(operation)
+    client.locate({"k": [ONE]})
+    client.answer(client.requests[0], WRITTEN)
+    assert client.completed == []
+    client.wait()
+    assert (client.now, len(client.completed)) == (0.07, 1)
