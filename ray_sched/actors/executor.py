@@ -155,6 +155,10 @@ class ExecutorActor:
         """Leave the group: see `ExecutorServer.depart`."""
         self._server.depart(is_last)
 
+    def drain(self) -> bool:
+        """Prepare the group's stop: see `ExecutorServer.drain`."""
+        return self._has_begun and self._server.drain()
+
     def runs_after(self, number: int, most: int = MAX_RETURNED) -> list[FinishedRun]:
         """Return the finished runs after a number: see `RunLog.after`."""
         return self._server.runs_after(number, most)

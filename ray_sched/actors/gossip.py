@@ -117,10 +117,11 @@ class GossipActor:
         sender = message.sender
         if sender.address and not self._on_sender(sender):
             return
-        if locations := locations_in(message):
-            self._ingress.notify("merge_locations", locations)
-        if dags := dags_in(message):
-            self._scheduler.notify("learn_dags", dags)
+        is_from_cloudburst = not sender.address
+        if is_from_cloudburst or sender.lists_locations:
+            self._ingress.notify("merge_locations", locations_in(message), sender.address)
+        if (dags := dags_in(message)) or is_from_cloudburst:
+            self._scheduler.notify("learn_dags", dags, is_from_cloudburst)
 
     def _on_sender(self, sender: internal_pb2.Sender) -> bool:
         """Note that a native group is live. Return False if the rest of its update must be ignored."""
@@ -249,7 +250,9 @@ class GossipActor:
             return None
         self._store = internal_pb2.StoreName(address=self._config.kvs_host, identity=state.store_id)
         self._version = state.catalog_version
-        return status_message(state.dags, locations, self._config.ports.threads).SerializeToString()
+        message = status_message(state.dags, locations, self._config.ports.threads)
+        message.sender.lists_locations = with_dags  # `_send` adds the sender's other fields
+        return message.SerializeToString()
 
     def _send_news(self, out: Channels) -> None:
         """Send the native groups an update without DAGs and locations."""

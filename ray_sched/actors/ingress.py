@@ -99,9 +99,9 @@ class IngressActor:
         self._loop.mailbox.put(lambda now: self._loop.executors.set_cached_keys(keys))
 
     @ray.method(concurrency_group="events")
-    def merge_locations(self, locations: list[tuple[str, Address]]) -> None:
+    def merge_locations(self, locations: list[tuple[str, Address]], sender: str) -> None:
         """From Gossip: what a peer says about the functions of executors."""
-        self._loop.mailbox.put(lambda now: self._loop.executors.merge_locations(locations, now))
+        self._loop.mailbox.put(lambda now: self._loop.executors.merge_locations(locations, now, sender))
 
     @ray.method(concurrency_group="events")
     def set_members(self, members: tuple[str, ...]) -> None:
@@ -113,6 +113,10 @@ class IngressActor:
     def statuses(self) -> list[tuple[Status, float]]:
         """Return the status of each executor and when it came, for a restarted Policy."""
         return self._in_loop(lambda now: self._loop.calls.table.statuses())
+
+    def unpinned(self, functions: set[str]) -> set[str]:
+        """Return which of these functions no executor holds."""
+        return self._in_loop(lambda now: functions - self._loop.calls.table.functions.keys())
 
     def ended_programs(self, programs: set[str]) -> set[str]:
         """Return which of these programs are not running."""

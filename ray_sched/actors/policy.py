@@ -379,9 +379,9 @@ class PolicyActor:
             case ExecutorEnded(address, at) if self._is_unseen_since(address, at):
                 self._table.died(address)
                 self._carry_out(self._pinning.on_gone(address, now, returns=True))
-            case ExecutorBusy(address, at) if self._is_unseen_since(address, at):
+            case ExecutorBusy(address, at, function) if self._is_unseen_since(address, at):
                 if not self._config.standalone:
-                    self._table.book(self._table.executors[address], at)
+                    self._table.book(self._table.executors[address], at, function)
             case CallsWaiting(needed):
                 self._needed_by_calls = needed
             case SendsBlocked(address):

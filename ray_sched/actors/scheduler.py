@@ -166,6 +166,7 @@ class SchedulerActor:
     def _clean_up(self) -> None:
         with _logged_if_failed(self._stopping):
             self._sync.poll()
+        self._take_over()
         self._dags.follow_owners()
         self._dags.clean_up()
 
@@ -313,8 +314,16 @@ class SchedulerActor:
         if self._dags.follow_owners():
             self._dags.reconcile()
 
-    async def learn_dags(self, candidates: Sequence[str]) -> None:
+    async def learn_dags(self, candidates: Sequence[str], is_from_cloudburst: bool) -> None:
+        """From Gossip: the DAGs that a peer lists."""
         await self._requests.run("peers", self._sync.learn_dags, candidates)
+        if is_from_cloudburst:
+            await self._requests.run("peers", self._dags.on_listed, candidates)
+            self._worker.run(self._take_over)
+
+    def _take_over(self) -> None:
+        with _logged_if_failed(self._stopping):
+            self._dags.take_over_learned()
 
     # --- status ---
 

@@ -252,11 +252,16 @@ class Group:
                 continue
             except RayError as error:  # the next Ingress has to be asked, too
                 log.info("the Ingress did not report the number of running calls: %s", error)
-            if running == 0:
+            if running == 0 and not (running := self._drain_shared_executors()):
                 return
             yield running
             answer = None
             time.sleep(_POLL_S)
+
+    def _drain_shared_executors(self) -> int:
+        """Return how many executors still work for other schedulers."""
+        executors = dict.fromkeys(filter(names.is_executor, self.handles), ())
+        return sum(each is True for each in self.ask("drain", executors, _DRAIN_ANSWER_S).values())
 
     def stop(self, timeout_s: float) -> None:
         """Stop all actors, cleanly or by force. Raises TimedOutError if names or ports are not freed."""

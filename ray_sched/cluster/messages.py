@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import NamedTuple
 
 from ray_sched.core.catalog.releases import ReleaseLoad
@@ -43,6 +44,7 @@ class ExecutorBusy(NamedTuple):
 
     address: Address
     at: float
+    function: str
 
 
 class CallsWaiting(NamedTuple):
@@ -165,6 +167,15 @@ class GossipState(NamedTuple):
     catalog_version: int
 
 
+class PeerLoad(Enum):
+    """What the Cloudburst executors of a deleted DAG may do for other schedulers."""
+
+    NONE = auto()
+    """There is no such executor, or no other scheduler."""
+    IDLE = auto()
+    BUSY = auto()
+
+
 class HandedOverResults(NamedTuple):
     """The latest calls of a DAG that were sent to Cloudburst executors, which do not report the end of a
     call.
@@ -174,6 +185,7 @@ class HandedOverResults(NamedTuple):
     """The store keys of their results."""
     is_busy: bool
     """True if one of their executors runs a function now."""
+    peer_load: PeerLoad
 
 
 class Partner(NamedTuple):

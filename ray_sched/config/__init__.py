@@ -135,8 +135,8 @@ class SchedulerConfig:
     )
     silent_call_timeout_s: float = setting(
         3600.0,
-        "The timeout after which the calls on an unresponsive Cloudburst executor fail. A Cloudburst "
-        "executor sends no status while a function runs.",
+        "The timeout for a call on Cloudburst executors that may be lost, because one of them has exited or "
+        "is unresponsive. Such an executor sends no status while a function runs.",
         minimum=1,
     )
 

@@ -96,6 +96,7 @@ class ExecutorServer:
             key = table_key(config.kvs.host, config.group_name)
             self._release = LoadedRelease(kind, key, runtime_file(config, "releases"), on_release)
         self._threads: list[threading.Thread] = []
+        self._is_draining = False
 
     def start(self, on_bound: Callable[[], None] = lambda: None) -> None:
         """Bind the ports, answer the calls that the previous process did not finish, and begin to work.
@@ -192,6 +193,16 @@ class ExecutorServer:
         """Take no more pins, finish all work, and leave. With `is_last`, the group sends no further calls."""
         self._parts.post(DepartArrived(is_last and len(self._config.scheduler_ips) == 1))
 
+    def drain(self) -> bool:
+        """Ask other schedulers to send no more calls. Return whether some of their calls may still run."""
+        if not self._config.shares_executors:
+            return False
+        if not self._is_draining:
+            self._is_draining = True
+            self._parts.reports.stopped()
+            sleep(IN_FLIGHT_S)
+        return self.idle_s < IN_FLIGHT_S
+
     def stop(self, timeout_s: float = 3.0) -> None:
         """Notify the schedulers, close the ports, and end the threads. May be called again.
 
@@ -201,9 +212,9 @@ class ExecutorServer:
         """
         if not self._threads or self._parts.stopping.is_set():
             return
-        self._parts.reports.stopped()
-        if self._config.shares_executors:
-            sleep(IN_FLIGHT_S)
+        self.drain()
+        if not self._is_draining:
+            self._parts.reports.stopped()
         self._parts.stopping.set()
         deadline = time.monotonic() + (min(timeout_s, LOCAL_STOP_S) if self._is_local else timeout_s)
         self._parts.receiver.wake()

@@ -487,6 +487,8 @@ def _why_in_state(owner: CallOwner, call: Call, now: float) -> str:
             return f"{waited}{reserved}; {owner.dispatcher.waiting.count} calls are queued in total"
         case Sent():
             return f"{_executors_of(call)[0]} has had it for {now - (call.sent_at() or now):.3f} s"
+        case Delayed(cause=cause) if cause:
+            return f"it waits for {cause}"
         case Delayed(until):
             return _why_delayed(owner, call, until, now)
         case NeedsArguments():
@@ -535,14 +537,12 @@ def _rule(name: str) -> str:
 
 def _why_delayed(owner: CallOwner, call: Call, until: float, now: float) -> str:
     left_s = max(0.0, until - now)
-    if key := owner.awaited.key_for(call):
-        return f"it waits for the result at the store key {key!r}, to which an argument refers"
     if call.failures:
         return f"attempt {call.failures + 1} of {call.header.retries + 1} begins in {left_s:.1f} s"
     if not owner.mode.may_start(call.header):
         return "the group is stopping"
     if not (call.header.is_delayed or call.header.is_job):
-        return "it waits for the store, which does not answer"
+        return f"it is queued again in {left_s:.1f} s"
     due = datetime.fromtimestamp(until + owner.sessions.unix_offset_s, timezone.utc)
     return f"it is due in {left_s:.1f} s, at {due:%Y-%m-%d %H:%M:%S} UTC"
 

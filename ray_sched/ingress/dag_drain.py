@@ -9,11 +9,11 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Final
 
-from ray_sched.cluster.messages import HandedOverResults
+from ray_sched.cluster.messages import HandedOverResults, PeerLoad
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.calls.states import GIVE_UP, Delayed, Ended, Forgotten, HandedOver
-from ray_sched.core.cloudburst.handed_over_calls import BUSY_S
+from ray_sched.core.cloudburst.handed_over_calls import BUSY_S, IDLE_UTILIZATION
 from ray_sched.core.executors.executor import Address
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.jobs.ledger import Ledger
@@ -33,11 +33,19 @@ class DrainSearch:
     """One search for the calls of these DAGs. A DAG that still accepts calls here has not drained."""
 
     def __init__(
-        self, ledger: Ledger, executors: ExecutorTable, work: LongWork, dags: Iterable[DagId]
+        self,
+        ledger: Ledger,
+        executors: ExecutorTable,
+        work: LongWork,
+        dags: Iterable[DagId],
+        *,
+        has_peer: bool,
     ) -> None:
         self._ledger = ledger
         self._owner = ledger.owner
         self._executors = executors.executors
+        self._holders = executors.functions
+        self._has_peer = has_peer
         self._work = work
         self._dags = self._owner.plans.draining.keys() & dags
         self._drained = {*self._dags}
@@ -61,7 +69,9 @@ class DrainSearch:
             yield SKIPPING_COST
         return {
             dag: HandedOverResults(
-                {*self._keys[dag]}, any(map(self._is_busy, self._cloudburst_executors[dag]))
+                {*self._keys[dag]},
+                any(map(self._is_busy, self._cloudburst_executors[dag])),
+                self._peer_load(dag),
             )
             for dag in self._drained
         }
@@ -81,6 +91,15 @@ class DrainSearch:
                     self._owner.interrupt(call, Outcome.NOT_RUN, reason, failure(reason, cb.NO_SUCH_DAG), now)
                 case _:
                     self._drained.discard(dag)
+
+    def _peer_load(self, dag: DagId) -> PeerLoad:
+        plan = self._owner.plans.draining.get(dag)
+        holders = [each for name in (plan.names if plan else ()) for each in self._holders.get(name, ())]
+        holders = [each for each in holders if each.reported and not each.takes_runs]
+        if not (self._has_peer and holders):
+            return PeerLoad.NONE
+        is_busy = any(each.utilization >= IDLE_UTILIZATION or self._is_busy(each.address) for each in holders)
+        return PeerLoad.BUSY if is_busy else PeerLoad.IDLE
 
     def _is_busy(self, address: Address) -> bool:
         executor = self._executors.get(address)

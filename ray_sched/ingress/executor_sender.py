@@ -35,8 +35,7 @@ lost ones, and a late pin does harm."""
 MAX_HELD: Final = 10_000
 """Messages that are held for one executor."""
 HOLD_S: Final = 4.0
-"""Time that a message is held. It is less than `handed_over.LAST_SENDS_S`, after which calls count as
-sent."""
+"""Time that a message is held."""
 RETRY_S: Final = 0.02
 """Time between two attempts to send held messages.
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -29,7 +28,7 @@ from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.catalog.members import is_same_store
 from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE
-from ray_sched.core.cloudburst.handed_over_calls import BUSY_S, executors_of
+from ray_sched.core.cloudburst.handed_over_calls import BUSY_S, IDLE_UTILIZATION, executors_of
 from ray_sched.core.executors.executor import MAX_FUNCTIONS, Address, Executor, Status
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
@@ -49,13 +48,14 @@ from ray_sched.wire.versions import PROTOCOL, UNNUMBERED, Versions, mismatch, ve
 
 DRAIN_S: Final = 0.3
 """The least time that an executor has for its latest DAG call. Nothing shows the end of a direct response."""
-IDLE_UTILIZATION: Final = 0.05
 OTHERS_S: Final = 30.0
 """After this time, a call's other executors count only while they are silent: they may never become idle."""
 log = logging.getLogger(__name__)
 
 DEPART_FLUSH_MS: Final = 100
-"""Time to send the queued messages to a departing executor."""
+"""Time to send the queued messages to a departing native executor."""
+LISTED_S: Final = 60.0
+"""The port of an executor is watched for this time after a peer has listed it."""
 
 
 @dataclass
@@ -159,17 +159,15 @@ class ExecutorUpdates:
         """This group's store. Its identity is empty while it is not known."""
         self._reports_due_at = math.inf
         """By then each executor that can reach this process has reported to it."""
-        self._ended: set[Address] = set()
-        """The executors that have ended before the calls were restored."""
         self._verdicts: dict[Address, int] = {}
         """The processes whose deaths Ray has reported before the calls were restored."""
         self._silent: dict[Address, float] = {}
-        """When each silent executor was removed. A Cloudburst one may still run its calls."""
-        self._unheard: dict[Address, float] = {}
-        """Cloudburst executors that may have restarted unnoticed, and have not reported since."""
+        """When each silent or departing executor was removed. A Cloudburst one may still run its calls."""
+        self._listed_at: dict[Address, float] = {}
+        """When peers have last listed each executor that does not report here."""
         self._unpins = Unpins(table, owner, outlets.executors)
         self._peer_seen_at = -math.inf
-        """When another scheduler has last said where functions are pinned."""
+        """When another scheduler has last sent an update."""
 
     # --- from executors ---
 
@@ -214,10 +212,10 @@ class ExecutorUpdates:
             return
         if is_native and self._startup.is_restored:
             self._owner.on_status(address, message, now)
-        if running and not is_native:
+        if is_native:
+            self._out.ports.forget(address)
+        elif running:
             self._out.ports.on_status(address)
-        else:
-            self._forget_port(address)
 
     def _refuse_other_protocol(self, address: Address, message: internal_pb2.ThreadStatus) -> None:
         """Log why an executor is not used, and make the executor log it, too."""
@@ -246,44 +244,53 @@ class ExecutorUpdates:
 
     # --- the processes of Cloudburst executors ---
 
-    def follow_ports(self, now: float) -> None:
-        """Handle what has happened to the connections to Cloudburst executors."""
-        for address, state in self._out.ports.changes():
+    def follow_ports(self, now: float, reporting: Address | None = None) -> None:
+        """Handle what has happened to the connections to Cloudburst executors.
+
+        `reporting` is an executor whose status has just arrived.
+        """
+        for address, state in [*self._out.ports.changes()]:
             if state is BROKEN:
-                self._unheard[address] = now
                 self._table.set_cut_off(address, is_cut_off=True)
             elif state is OPEN:
                 self._table.set_cut_off(address, is_cut_off=False)
             elif state is GONE:
-                self._on_gone(address, now)
+                is_back = address == reporting or self._out.ports.states.get(address) is OPEN
+                self._on_gone(address, now, has_successor=is_back)
 
     def _look_for_restart(self, address: Address, message: internal_pb2.ThreadStatus, now: float) -> None:
-        """Detect from a status that a Cloudburst executor has restarted, and fail its lost calls."""
-        self.follow_ports(now)
+        """Detect from a status that a Cloudburst executor has restarted."""
+        self.follow_ports(now, address)
         executor = self._table.executors.get(address)
         had_functions = executor is not None and executor.listed and not executor.unpinned
         if had_functions and not (message.functions or message.process):
             self._table.restarts(address, now)  # it loses functions in no other way
-            self._on_ended(address, now)
-        if (since := self._unheard.pop(address, None)) is not None:
-            self._table.set_cut_off(address, is_cut_off=False)
-            self._owner.handed_over.on_between_calls(address, now, since)
+            self._owner.handed_over.on_executor_may_have_ended(address)
+        self._table.set_cut_off(address, is_cut_off=False)
 
-    def _on_gone(self, address: Address, now: float) -> None:
-        """Fail the calls of a Cloudburst executor whose process has ended, and let its pins move."""
-        self._unheard.pop(address, None)
+    def _on_gone(self, address: Address, now: float, *, has_successor: bool) -> None:
+        """Note that the process of a Cloudburst executor has ended, and let its pins move."""
+        self._silent.pop(address, None)
         self._unpins.forget(address)
         self._out.give_up(address)
-        self._on_ended(address, now)
+        self._on_ended(address, now, has_successor=has_successor)
         if address in self._table.executors:
             self._table.restarts(address, now)
             self._events.add(ExecutorEnded(address, now), urgent=True)
         else:
             self._forget_port(address)
 
+    def _on_ended(self, address: Address, now: float, *, has_successor: bool) -> None:
+        """Note the end of a process. If the next one is already there, it may have got the latest calls."""
+        if has_successor:
+            self._owner.handed_over.on_executor_may_have_ended(address)
+        else:
+            self._owner.handed_over.on_executor_ended(address, now)
+
     def _forget_port(self, address: Address) -> None:
-        self._unheard.pop(address, None)
-        self._out.ports.forget(address)
+        """Stop watching an executor that is not in the table, unless a peer may add it again."""
+        if address not in self._listed_at:
+            self._out.ports.forget(address)
 
     def on_restored(self, now: float) -> None:
         """Apply the executor deaths that were reported while the journal was being replayed."""
@@ -303,25 +310,11 @@ class ExecutorUpdates:
                 self._verdicts.setdefault((ip, number), 0)
         for address, pid in self._verdicts.items():
             self._owner.sessions.on_died(address, pid, now)
-        for address in self._ended:
-            self._owner.handed_over.on_executor_ended(address, now)
         with_calls = self._owner.handed_over.executors()
-        restored_at = self._owner.handed_over.last_restored_at
-        for address in sorted(with_calls):
-            if address in self._out.ports.states:  # it has reported to this Ingress
-                self._owner.handed_over.on_between_calls(address, now, restored_at)
-            else:
-                self._unheard[address] = restored_at
         for address in sorted(with_calls - self._table.executors.keys()):
             self._silent[address] = now  # it may have gone while no Ingress was there
         for address in sorted({*self._table.native, *self._owner.sessions.by_address}):
             self._owner.sessions.ask_for_status(address)
-
-    def _on_ended(self, address: Address, now: float) -> None:
-        if self._startup.is_restored:
-            self._owner.handed_over.on_executor_ended(address, now)
-        else:
-            self._ended.add(address)
 
     def _status_of(self, message: internal_pb2.ThreadStatus, message_bytes: int) -> Status:
         """Check a status message, and convert it. Raises BadMessageError or NoResourcesError."""
@@ -352,11 +345,15 @@ class ExecutorUpdates:
         if end is not None:
             self._apply_status(end, now)
         changed = self._table.on_status(status, now)
-        self._silent.pop(status.address, None)
         self._unpins.send_if_idle(status.address, now)
-        if not status.running and (changed or not self._startup.is_restored):
+        if status.running:
+            self._silent.pop(status.address, None)
+        elif status.address in self._out.ports.states:  # it finishes its calls, and its port shows its exit
+            self._silent.setdefault(status.address, now)
+        elif changed or not self._startup.is_restored:
             self._out.give_up(status.address, DEPART_FLUSH_MS)
-            self._on_ended(status.address, now)
+        if changed and not status.running:
+            self._owner.handed_over.on_executor_may_have_ended(status.address)
         if changed and not status.is_extra:  # the Policy must not pin functions there
             self._events.add(StatusReceived(status, now), urgent=not status.running)
         self._counts["statuses"] += 1
@@ -384,18 +381,26 @@ class ExecutorUpdates:
             self._events.add(ExecutorTimedOut(address, now))
             self._out.give_up(address)
             if self._out.ports.states.get(address) is not OPEN:
-                self._out.ports.forget(address)
+                self._forget_port(address)
         self._unpins.tick(now)
         for address, since in list(self._silent.items()):
             if now - since >= self._config.scheduler.silent_call_timeout_s:
                 del self._silent[address]
                 self._forget_port(address)
-                self._on_ended(address, now)
+                self._owner.handed_over.on_executor_timed_out(address, now)
+        for address in [address for address, at in self._listed_at.items() if now - at >= LISTED_S]:
+            del self._listed_at[address]
+            if address not in self._table.executors and address not in self._silent:
+                self._forget_port(address)
         self._owner.handed_over.expire(now, self._is_silent)
 
     def _is_silent(self, address: Address) -> bool:
         executor = self._table.executors.get(address)
         return address in self._silent or (executor is not None and executor.alive_at > executor.last_seen)
+
+    def has_peer(self, now: float) -> bool:
+        """Return whether executors may have calls of another scheduler."""
+        return now - self._peer_seen_at < self._config.scheduler.silent_call_timeout_s
 
     def _probe_busy(self, now: float) -> None:
         """Probe the silent Cloudburst executors that may be running a call, of this scheduler or of a peer.
@@ -403,15 +408,15 @@ class ExecutorUpdates:
         One that greets keeps its pins. Moving them would lose their state, and the unpin would end its calls.
         """
         limits = self._config.scheduler
-        has_peer = now - self._peer_seen_at < limits.silent_call_timeout_s
         for address in sorted(self._table.cloudburst):
             executor = self._table.executors[address]
             silent_s = now - executor.last_seen
             if executor.alive_at > executor.last_seen and silent_s >= limits.silent_call_timeout_s:
-                self._on_ended(address, now)  # its function is stuck. Without probes, it is removed, too.
+                # Its function is stuck. Without probes, it is removed, too.
+                self._owner.handed_over.on_executor_timed_out(address, now)
             elif min(silent_s, now - executor.alive_at) >= limits.executor_timeout_s / 2:
                 has_calls = self._owner.handed_over.last_sent_at(address) > -math.inf
-                if has_calls or (has_peer and executor.reported):
+                if has_calls or self.has_peer(now):
                     self._owner.effects.probes.append(address)
 
     # --- from the sender ---
@@ -497,7 +502,7 @@ class ExecutorUpdates:
             self._table.relieve(address)
             (self._table.died if will_restart else self._table.remove)(address)
             self._out.give_up(address)
-            self._on_ended(address, now)
+            self._on_ended(address, now, has_successor=will_restart)
 
     def on_probed(self, address: Address, now: float, *, has_greeted: bool) -> None:
         """Handle the answer to a probe: the executor's greeting, or else its machine's refusal."""
@@ -532,33 +537,39 @@ class ExecutorUpdates:
         self._table.suspect(address, full=True)
         return True
 
-    def merge_locations(self, locations: list[tuple[str, Address]], now: float) -> None:
-        """Add what a peer says about the functions of executors, within the limits for their numbers."""
-        limits, table = self._config.constants, self._table
+    def merge_locations(self, locations: list[tuple[str, Address]], now: float, sender: str = "") -> None:
+        """Replace what a peer says about the functions of executors, within the limits for their numbers.
+
+        A Cloudburst scheduler lists a killed executor for ever, so the executor's port decides.
+        """
         self._peer_seen_at = now
-        accepted = []
-        new: set[Address] = set()
-        added: Counter[Address] = Counter()
+        listed: dict[Address, list[str]] = {}
         for function, address in locations:
-            known = table.executors.get(address)
-            if is_too_long(function, limits.max_name_bytes):
-                continue
-            if known is None and address not in new:
-                try:
-                    check_executor_address(*address)
-                except BadMessageError:
-                    continue
-                if len(table.executors) + len(new) >= limits.max_executors:
-                    continue
-                new.add(address)
-            if (
-                known is None or function not in known.functions
-            ):  # known ones are merged, too: that renews them
-                added[address] += 1
-                if added[address] + (0 if known is None else len(known.functions)) > MAX_FUNCTIONS:
-                    continue
-            accepted.append((function, address))
-        table.merge_locations(accepted, now)
+            if not is_too_long(function, self._max_name_bytes):
+                listed.setdefault(address, []).append(function)
+        accepted = []
+        for address, functions in listed.items():
+            if self._may_be_listed(address):
+                self._listed_at[address] = now
+                self._out.ports.on_listed(address)
+                if self._out.ports.states[address] is not GONE:
+                    self._silent.pop(address, None)
+                    accepted += [(function, address) for function in functions[:MAX_FUNCTIONS]]
+        for address in self._table.merge_locations(accepted, now, sender):
+            if self._out.ports.states.get(address) is not GONE:
+                self._silent[address] = now
+
+    def _may_be_listed(self, address: Address) -> bool:
+        """Return whether peers decide which functions an executor has."""
+        if (known := self._table.executors.get(address)) is not None:
+            return not known.reported
+        try:
+            check_executor_address(*address)
+        except BadMessageError:
+            return False
+        number = len(self._table.executors) + len(self._listed_at)
+        has_capacity = address in self._listed_at or number < self._config.constants.max_executors
+        return has_capacity and not self._table.has_left(address)
 
     def set_retired(self, pins: frozenset[tuple[Address, str]]) -> None:
         """Set the functions that Cloudburst executors hold only for deleted DAGs."""

@@ -268,8 +268,8 @@ class CallHandler:
         sends = self.owner.effects.to_cloudburst
         self._out.put_calls(sends)
         if CALL in map(_port_of, sends):
-            for address in [executor.address for executor, port, _ in sends if port == CALL]:
-                self._events.add(ExecutorBusy(address, now))
+            for executor in [executor for executor, port, _ in sends if port == CALL]:
+                self._events.add(ExecutorBusy(executor.address, now, executor.booked_for))
         sends.clear()
 
     def _follow_up(self, now: float) -> None:
@@ -558,9 +558,9 @@ class CallHandler:
 
     def drained_dags(self, dags: Sequence[DagId]) -> Work[dict[DagId, HandedOverResults]]:
         """Return which of these deleted DAGs have no pending calls: see `DrainSearch.run`."""
-        return DrainSearch(
-            self._ledger, self.table, self.work, dags if self.startup.is_restored else ()
-        ).run()
+        dags = dags if self.startup.is_restored else ()
+        has_peer = self.executors.has_peer(self.work.now)
+        return DrainSearch(self._ledger, self.table, self.work, dags, has_peer=has_peer).run()
 
     def one_call(self, name: str, now: float) -> call_reports.CallReport | None:
         """Return the report of a call, also of a job that is only a row: see `call_reports.one_call`."""

@@ -62,14 +62,22 @@ class PortWatch:
     def on_status(self, address: Address) -> None:
         """Watch an executor that has just reported."""
         if address not in self.states:
-            endpoint = self._endpoint(address)
-            self._socket.ipv6 = ":" in address[0]
-            if self._keys is not None:
-                self._keys.connect(self._socket, self._layout.port(self._layout.call, address[1]))
-            self._socket.connect(endpoint)
-            self.states[address], self._addresses[_key_of(endpoint)] = UNKNOWN, address
+            self._connect(address, UNKNOWN)
         elif self.states[address] is GONE:  # the status may be a late one, so the next failure counts again
             self.states[address] = BROKEN
+
+    def on_listed(self, address: Address) -> None:
+        """Watch an executor that another scheduler lists. It may have exited long ago."""
+        if address not in self.states:
+            self._connect(address, BROKEN)
+
+    def _connect(self, address: Address, state: PortState) -> None:
+        endpoint = self._endpoint(address)
+        self._socket.ipv6 = ":" in address[0]
+        if self._keys is not None:
+            self._keys.connect(self._socket, self._layout.port(self._layout.call, address[1]))
+        self._socket.connect(endpoint)
+        self.states[address], self._addresses[_key_of(endpoint)] = state, address
 
     def forget(self, address: Address) -> None:
         if self.states.pop(address, None) is not None:

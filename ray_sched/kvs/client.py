@@ -20,6 +20,7 @@ from typing import Final, Protocol, TypeVar
 import zmq
 
 from ray_sched.config import Config
+from ray_sched.core.catalog.registry import is_deleted_dag
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, PortTakenError, RaySchedError
 from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.exchange import Effect, Exchange, LeftOut, Operation, Reconnect, Results, SendRequest
@@ -193,8 +194,7 @@ class KvsClient:
         return self._wait(self.get_changed_future(versions, max_bytes))
 
     def deleted(self, keys: Iterable[str]) -> list[str]:
-        """Return the keys that hold an empty last-writer-wins value: they were deleted. Keys that
-        never existed are left out."""
+        """Return which of these DAGs were deleted. Those that never existed are left out."""
         return self._wait(self._submit(self._read_deleted(Operation.get(keys))))
 
     def existing(self, keys: Iterable[str]) -> list[str]:
@@ -358,7 +358,11 @@ class KvsClient:
 
     def _read_deleted(self, operation: Operation) -> Steps[list[str]]:
         results = yield from read(operation)
-        return [key for key, lattice in results.items() if isinstance(lattice, LWW) and not lattice.value]
+        return [
+            key
+            for key, lattice in results.items()
+            if isinstance(lattice, LWW) and is_deleted_dag(lattice.value)
+        ]
 
     def _find(self, operation: Operation) -> Steps[list[str]]:
         if operation.tuples:

@@ -2,8 +2,8 @@
 
 Cloudburst uses the same store keys for functions (`funcs/NAME`), for their index
 (`funcs/index-allfuncs`), and for DAGs (the DAG's name). Each public function and each DAG also has a
-*record* below `ray_sched/catalog/`, with what only native groups know. A deleted DAG leaves an empty value
-and its record. Deleted DAGs that still have calls are at `ray_sched/draining/GROUP`.
+*record* below `ray_sched/catalog/`, with what only native groups know. A deleted DAG stays, with the mark
+`is_deleted`, and so does its record. Deleted DAGs that still have calls are at `ray_sched/draining/GROUP`.
 
 Write a function or a DAG only within `CatalogVersions.changing`, so that other groups notice it.
 """
@@ -286,11 +286,16 @@ class CatalogStore:
         self.store_record(known)
         self._kvs.put_bytes(name, known.dag.SerializeToString())
 
-    def erase_dag(self, name: str) -> None:
-        """Leave an empty value in the place of a DAG, because Anna's protocol cannot delete."""
-        self._kvs.get_many([name, DAG_RECORDS + name])  # as in `store_dag`
+    def erase_dag(self, dag: cb.Dag) -> None:
+        """Mark a DAG as deleted.
+
+        Cloudburst schedulers list its name for ever, and a new one crashes if the store has no DAG there.
+        """
+        self._kvs.get_many([dag.name, DAG_RECORDS + dag.name])  # as in `store_dag`
         with suppress(LatticeMismatchError):  # a program has put something else there
-            self._kvs.put_bytes(name, b"")
+            self._kvs.put_bytes(
+                dag.name, dag.SerializeToString() + cb.Dag(is_deleted=True).SerializeToString()
+            )
 
     def load_dags(self, names: Sequence[str]) -> dict[str, cb.Dag]:
         """Return the DAGs that are stored under these names. Log values that are not DAGs."""
@@ -305,7 +310,8 @@ class CatalogStore:
             except RaySchedError as error:
                 log.warning("key=%s has no valid DAG: %s", name, error)
             else:
-                dags[name] = dag
+                if not dag.is_deleted:
+                    dags[name] = dag
         return dags
 
     def erased(self, names: Sequence[str]) -> set[str]:

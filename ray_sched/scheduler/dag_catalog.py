@@ -11,6 +11,8 @@
 The group that has created a DAG is its *owner*, and pins it. Each member of a joined system pins it, too, on
 its own executors. Other peers use the owner's pins, and one of them pins the DAG if the owner dies. A group
 keeps its pins until the DAG is deleted or changed, because its unpins would also hit a shared executor.
+
+A DAG of a Cloudburst scheduler has no owner, until a group takes it over (`core/catalog/learned_dags.py`).
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from collections.abc import Iterator, Sequence
 from ray_sched.cluster.messages import PinResult
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import ID_LENGTH
+from ray_sched.core.catalog.learned_dags import LearnedDags
 from ray_sched.core.catalog.registry import (
     EXPIRES_S,
     KnownDag,
@@ -66,6 +69,8 @@ class DagCatalog:
         self._timeout_s = config.constants.request_timeout_s
         self._answer_timeout_s = config.constants.answer_timeout_s
         self._unnamed = UnnamedDags()
+        self._learned = LearnedDags(config.gossip.period_s)
+        self._has_executors = config.address in config.scheduler_ips
         self.draining = DrainingDags(config, catalog)
         self._has_scarce_pins = bool(config.functions_per_executor)
         self._renew_at = 0.0
@@ -83,7 +88,8 @@ class DagCatalog:
         replicas = num_replicas or self._default_replicas
         check_new_name("a DAG", dag.name)
         program = dag.program[:ID_LENGTH]
-        for field in ("num_replicas", "replace", "program", "generation"):  # not a part of the stored DAG
+        # These are not a part of the stored DAG.
+        for field in ("num_replicas", "replace", "program", "generation", "is_deleted"):
             dag.ClearField(field)
         try:
             self._catalog.wait_until_loaded()
@@ -193,7 +199,7 @@ class DagCatalog:
             with self._versions.changing(Item(DAG, name)):
                 known = self._registry.dag(name)
                 self.draining.keep_arguments(known, replaces=True)
-                self._store.erase_dag(name)
+                self._store.erase_dag(known.dag)
                 self._catalog.note(name, "DAG {} is deleted")
                 self._drain(name)
                 with contextlib.suppress(RaySchedError):  # `next_generation` can do without
@@ -289,6 +295,27 @@ class DagCatalog:
                     self._registry.update(known._replace(is_pinned_here=True))
                     has_more = True
         return has_more
+
+    def on_listed(self, names: Sequence[str]) -> None:
+        """Note the DAGs that a Cloudburst scheduler lists. Call this after they were read from the store."""
+        with self._lock:
+            self._learned.on_update(filter(self._registry.has_dag, names), time.monotonic())
+
+    def take_over_learned(self) -> None:
+        """Become the owner of the Cloudburst schedulers' DAGs that need one, and pin them."""
+        with self._lock:
+            dags = {name: known.functions for name, known in self._registry.dags().items() if not known.owner}
+        if not (dags and self._has_executors):
+            return
+        functions = set[str]().union(*dags.values())
+        unpinned = self._ingress.get("unpinned", functions, timeout_s=self._answer_timeout_s)
+        with self._lock:
+            orphans = self._learned.orphans(dags, unpinned, time.monotonic())
+        for name in orphans:
+            self._change_record(name, self._default_replicas)
+            self._catalog.note(name, "DAG {} is taken over from a Cloudburst scheduler")
+        if orphans and self.follow_owners():
+            self.reconcile()
 
     def store_again(self) -> None:
         """Write the DAGs of native groups to a store that has lost its content.

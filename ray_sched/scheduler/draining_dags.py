@@ -3,6 +3,9 @@
 Meanwhile the DAG *drains*: the Ingress has its plan, and the Policy the pins that its calls need. Its name is
 free for the next generation (`core/catalog/plans.py`). The store has the draining DAGs for a restarted
 Scheduler.
+
+Other schedulers may have sent calls to the same Cloudburst executors, and an unpin would end these calls. So
+with a peer, the DAG also drains until these executors are idle.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Final
 
-from ray_sched.cluster.messages import HandedOverResults
+from ray_sched.cluster.messages import HandedOverResults, PeerLoad
 from ray_sched.config import Config
 from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.catalog.registry import KnownDag, arguments_of, dag_of_arguments, kept_arguments_of
@@ -28,6 +31,8 @@ log = logging.getLogger(__name__)
 
 SENT_CALLS_S: Final = 10 * LATE_S
 """Within this time, an executor starts the calls that it was sent, or returns them."""
+IDLE_S: Final = 10.0
+"""Within this time, a Cloudburst executor that has work reports its utilization, or is noticeably silent."""
 
 
 @dataclass
@@ -36,6 +41,8 @@ class _Drain:
     missing: set[str] = field(default_factory=set)
     """The store keys of the results that Cloudburst executors have not written yet."""
     missing_since: float = 0.0
+    busy_at: float = field(default_factory=time.monotonic)
+    """When its executors were last seen working, possibly for a peer."""
 
 
 class DrainingDags:
@@ -50,6 +57,7 @@ class DrainingDags:
 
         The wait needs a limit, because the caller may have read and removed the result already.
         """
+        self._peer_timeout_s = config.scheduler.silent_call_timeout_s
         self._drains: dict[DagId, _Drain] = {}
         self._stored: list[DagId] = []
         self._lock = threading.Lock()
@@ -138,11 +146,23 @@ class DrainingDags:
         if not (drains := self._drains.copy()):
             return
         drained = self._catalog.ingress.get("drained_dags", [*drains], timeout_s=self._timeout_s)
-        ended = [id for id, results in drained.items() if not self._poll_results(drains[id], results)]
+        ended = [
+            id
+            for id, results in drained.items()
+            if not (self._poll_peers(drains[id], results) or self._poll_results(drains[id], results))
+        ]
         for id in ended:
             self.forget(id)
         if ended:
             self._catalog.publish()
+
+    def _poll_peers(self, drain: _Drain, results: HandedOverResults) -> bool:
+        """Note whether Cloudburst executors are busy. Return whether they may have calls of peers."""
+        now = time.monotonic()
+        if results.peer_load is PeerLoad.BUSY:
+            drain.busy_at = now
+        ends_at = min(drain.busy_at + IDLE_S, drain.began + self._peer_timeout_s)
+        return results.peer_load is not PeerLoad.NONE and now < ends_at
 
     def _poll_results(self, drain: _Drain, results: HandedOverResults) -> bool:
         """Note which results are missing. Return whether Cloudburst executors may still have calls.

@@ -374,7 +374,7 @@ class WorkDone(_message.Message):
     def __init__(self, done: _Optional[float] = ..., total: _Optional[float] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Dag(_message.Message):
-    __slots__ = ("name", "functions", "connections", "colocated", "callees", "callee_kinds", "traced", "replace", "num_replicas", "program", "generation")
+    __slots__ = ("name", "functions", "connections", "colocated", "callees", "callee_kinds", "traced", "replace", "num_replicas", "program", "is_deleted", "generation")
     class FunctionReference(_message.Message):
         __slots__ = ("name", "type", "invalid_results", "gpu", "batching", "kind", "num_cpus", "memory")
         NAME_FIELD_NUMBER: _ClassVar[int]
@@ -411,6 +411,7 @@ class Dag(_message.Message):
     REPLACE_FIELD_NUMBER: _ClassVar[int]
     NUM_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     PROGRAM_FIELD_NUMBER: _ClassVar[int]
+    IS_DELETED_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     name: str
     functions: _containers.RepeatedCompositeFieldContainer[Dag.FunctionReference]
@@ -422,8 +423,9 @@ class Dag(_message.Message):
     replace: bool
     num_replicas: int
     program: str
+    is_deleted: bool
     generation: int
-    def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., callees: _Optional[_Iterable[str]] = ..., callee_kinds: _Optional[_Iterable[str]] = ..., traced: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ..., program: _Optional[str] = ..., generation: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., callees: _Optional[_Iterable[str]] = ..., callee_kinds: _Optional[_Iterable[str]] = ..., traced: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ..., program: _Optional[str] = ..., is_deleted: bool = ..., generation: _Optional[int] = ...) -> None: ...
 
 class DagCall(_message.Message):
     __slots__ = ("name", "function_args", "response_address", "consistency", "output_key", "client_id", "continuation", "depth", "inputs")

@@ -156,7 +156,7 @@ class SchedulerStatus(_message.Message):
     def __init__(self, dags: _Optional[_Iterable[str]] = ..., function_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ..., more_dags: _Optional[_Iterable[str]] = ..., more_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ..., sender: _Optional[_Union[Sender, _Mapping]] = ...) -> None: ...
 
 class Sender(_message.Message):
-    __slots__ = ("address", "name", "store", "catalog_version", "is_joined", "joins_receiver", "members", "protocol", "version")
+    __slots__ = ("address", "name", "store", "catalog_version", "is_joined", "joins_receiver", "members", "lists_locations", "protocol", "version")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STORE_FIELD_NUMBER: _ClassVar[int]
@@ -164,6 +164,7 @@ class Sender(_message.Message):
     IS_JOINED_FIELD_NUMBER: _ClassVar[int]
     JOINS_RECEIVER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    LISTS_LOCATIONS_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     address: str
@@ -173,9 +174,10 @@ class Sender(_message.Message):
     is_joined: bool
     joins_receiver: bool
     members: _containers.RepeatedScalarFieldContainer[str]
+    lists_locations: bool
     protocol: int
     version: str
-    def __init__(self, address: _Optional[str] = ..., name: _Optional[str] = ..., store: _Optional[_Union[StoreName, _Mapping]] = ..., catalog_version: _Optional[int] = ..., is_joined: bool = ..., joins_receiver: bool = ..., members: _Optional[_Iterable[str]] = ..., protocol: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
+    def __init__(self, address: _Optional[str] = ..., name: _Optional[str] = ..., store: _Optional[_Union[StoreName, _Mapping]] = ..., catalog_version: _Optional[int] = ..., is_joined: bool = ..., joins_receiver: bool = ..., members: _Optional[_Iterable[str]] = ..., lists_locations: bool = ..., protocol: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
 
 class StoreName(_message.Message):
     __slots__ = ("address", "identity")

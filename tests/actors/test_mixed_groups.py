@@ -16,6 +16,7 @@ import pytest
 import ray_sched
 from ray_sched.cluster import names
 from ray_sched.core.calls.states import SEND
+from ray_sched.ingress.port_watch import GONE
 from ray_sched.serialization.values import dumps
 from tests.actors.neighbours import HOST, Neighbours
 from tests.waiting import WAIT_S, eventually
@@ -99,10 +100,13 @@ def test_a_call_goes_on_or_fails_if_its_cloudburst_executor_restarts(
     processes = [neighbours.stack.enter_context(closing(Pusher())) for _ in range(3)]
     executor = neighbours.cloudburst_executor(pusher=processes[0], reports_calls=False)
     future = neighbours.client.function(abs).options(retries=1)(-1)
+    ports = neighbours.actors[names.INGRESS]._loop.out.ports.states
     for attempt in 1, 2:
         executor.wait_for("call")
         if closes:
             processes[attempt - 1].close()
+        executor.close()  # a real one is away while Python starts
+        eventually(lambda: ports[executor.ip, executor.tid] is GONE, "its exit is known")
         executor.restart(processes[attempt])
     with pytest.raises(ray_sched.ExecutorDiedError):
         future.result(WAIT_S)

@@ -16,7 +16,8 @@ from ray_sched.core.pins.states import HELD, LEFT_OVER, NEEDED, PLACED, _groups_
 def check_table(table: ExecutorTable) -> None:
     for address, executor in table.executors.items():
         assert address == executor.address
-        assert executor.peer_reported <= executor.unconfirmed.keys() <= executor.functions
+        assert executor.unconfirmed.keys() <= executor.functions
+        assert not (executor.reported and executor.peer_reported)
         assert executor.listed is None or set(executor.listed) == executor.functions
         assert executor.recent == sum(calls.get(executor, 0) for calls in table._recent_calls)
         assert executor.left_us == sum(executor.runs)

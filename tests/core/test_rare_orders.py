@@ -16,7 +16,6 @@ import pytest
 from ray_sched.core.calls.destination import GIVEN, ONCE
 from ray_sched.core.calls.sessions import ENDED, SUCCESSOR_S
 from ray_sched.core.calls.states import Delayed, NeedsArguments
-from ray_sched.core.cloudburst.handed_over_calls import LAST_SENDS_S
 from ray_sched.core.executors.executor import Status
 from ray_sched.core.executors.executor_table import NO_EXECUTOR_S
 from ray_sched.core.lifecycle.attempts import NO_EXECUTOR_DELAY_S, PROGRAM_GONE
@@ -86,15 +85,13 @@ def test_a_cloudburst_executor_that_exits_during_a_restart_fails_its_calls() -> 
     group = Group(**{"scheduler.silent_call_timeout_s": 30.0})
     group.cloudburst(0, "a", "b", "c")
     group.call(CHAIN, "a")
-    group.now += LAST_SENDS_S + 1
-    group.call(CHAIN, "last")
     group.restart()
-    assert [to.key for to, _ in group.effects.fallbacks] == ["last"]
+    assert group.effects.fallbacks == []
     for _ in range(31):
         group.now += 1
         group.handler.tick(group.now)
         group.flush()
-    assert [to.key for to, _ in group.effects.fallbacks] == ["last", "a"]
+    assert [to.key for to, _ in group.effects.fallbacks] == ["a"]
 
 
 def test_the_error_of_a_continued_dag_tells_its_client_not_to_retry() -> None:

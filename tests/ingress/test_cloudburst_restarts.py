@@ -142,7 +142,28 @@ def test_a_status_without_the_functions_shows_a_restart() -> None:
     group.call("kept", "waits")
     group.status("k")
     group.wait(1)
-    assert (group.handed_over, group.failed) == (["before", "waits"], ["before"])
+    assert (group.handed_over, group.failed) == (["before", "waits"], []), "the new process may run the call"
+
+
+@pytest.mark.parametrize("is_back", [False, True])
+def test_an_exit_fails_the_calls_unless_the_next_process_may_have_got_them(is_back: bool) -> None:
+    group = CloudburstGroup()
+    group.call("kept", "before")
+    group.port(BROKEN, GONE, *[OPEN] * is_back)
+    group.wait(2)
+    group.flush()
+    assert group.failed == ([] if is_back else ["before"])
+
+
+def test_a_departure_fails_no_call_until_the_executor_has_exited() -> None:
+    group = CloudburstGroup()
+    group.call("kept", "queued")
+    group.handler.executors.on_status(ThreadStatus(ip=A[0]).SerializeToString(), group.now)
+    group.stay_silent(100, greets=True)
+    assert group.failed == []
+    group.port(BROKEN, GONE)
+    group.stay_silent(2, greets=False)
+    assert group.failed == ["queued"]
 
 
 def test_the_reply_waits_with_a_call_that_has_a_direct_response() -> None:
@@ -229,7 +250,7 @@ def test_a_call_waits_in_the_scheduler_for_the_result_that_it_refers_to(consumer
         group.status("k", "d")
         group.wait(4)
     assert group.handed_over + group.one_shots == ["producer", "other"]
-    assert group.owner.awaited.key_for(group.calls["consumer"]) == (key or "producer")
+    assert repr(key or "producer") in group.calls["consumer"].state.cause
     group.has_stored(key or "producer")
     assert "consumer" in group.handed_over + group.one_shots
     assert "from put" not in group.effects.watches

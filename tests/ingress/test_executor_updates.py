@@ -31,7 +31,8 @@ class StatusReceiver:
         self.handler.startup.phase = BEHIND
         self.executors.on_restored(1000.0)
         self.ended: list[Address] = []
-        self.handler.owner.handed_over.on_executor_ended = lambda address, now: self.ended.append(address)
+        self.handler.owner.handed_over.on_executor_may_have_ended = self.ended.append
+        self.handler.owner.handed_over.on_executor_timed_out = lambda address, now: self.ended.append(address)
 
     @property
     def statuses(self) -> list[StatusReceived]:
@@ -86,10 +87,8 @@ def test_functions_with_too_long_names_are_left_out(ingress: StatusReceiver) -> 
 
 
 def test_the_functions_of_an_executor_that_peers_name_are_limited(ingress: StatusReceiver) -> None:
-    half = MAX_FUNCTIONS // 2
-    for start in (0, half, MAX_FUNCTIONS):
-        locations = [(f"f{start + number}", A) for number in range(half)]
-        ingress.executors.merge_locations([*locations, ("\u20ac" * 342, A)], 1000.0)  # a name of 1,026 bytes
+    locations = [(f"f{number}", A) for number in range(MAX_FUNCTIONS + 1)]
+    ingress.executors.merge_locations([("\u20ac" * 342, A), *locations], 1000.0)  # a name of 1,026 bytes
     (executor,) = ingress.executors.describe_executors(1000.0)
     assert set(executor["functions"]) == {f"f{number}" for number in range(MAX_FUNCTIONS)}
 

@@ -20,9 +20,10 @@ from typing import Any
 import pytest
 
 from ray_sched.cluster.actor_client import ActorClient
-from ray_sched.cluster.messages import HandedOverResults, PinResult
+from ray_sched.cluster.messages import HandedOverResults, PeerLoad, PinResult
 from ray_sched.config import Config
 from ray_sched.core.catalog.members import OWN_STORE, Roster
+from ray_sched.core.catalog.registry import is_deleted_dag
 from ray_sched.errors import RaySchedError, TimedOutError
 from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.kvs.store import Store
@@ -64,7 +65,7 @@ class FakeKvs:
         return [key for key in keys if self.get(key) is not None]
 
     def deleted(self, keys: Iterable[str]) -> list[str]:
-        return [key for key in keys if key in self._store and self.get(key) is None]
+        return [key for key in keys if key in self._store and is_deleted_dag(self.get_bytes(key) or b"")]
 
     def last_write(self, key: str, value: bytes) -> LWW:
         return LWW(2, value)
@@ -184,7 +185,7 @@ def answer(actor: ActorClient, method: str, *args: Any) -> Future[Any]:
     """Answer for the Policy and the Ingress: all pins succeed, and no DAG has calls."""
     answered: Future[Any] = Future()
     if method == "drained_dags":
-        answered.set_result(dict.fromkeys(args[0], HandedOverResults(set(), False)))
+        answered.set_result(dict.fromkeys(args[0], HandedOverResults(set(), False, PeerLoad.NONE)))
     else:
         answered.set_result(PinResult(()))
     return answered

@@ -104,7 +104,7 @@ def test_only_what_has_changed_is_read_again(
         patch.setattr(kvs, "get", lambda key: pytest.fail(f"{key} was read"))
         patch.setattr(kvs, "get_many", lambda keys: pytest.fail(f"{keys} were read"))
         assert (store.changed_dags(dags), store.functions()) == ([], [])
-    CatalogStore(CONFIG, kvs).erase_dag("b")
+    CatalogStore(CONFIG, kvs).erase_dag(cb.Dag(name="b"))
     CatalogStore(CONFIG, kvs).store_dag(KnownDag(dag("c", "g")))
     CatalogStore(CONFIG, kvs).store_function(cb.Function(name="g"), RECORD)
     assert store.changed_dags(dags) == ["b", "c"]
@@ -119,5 +119,5 @@ def test_a_key_that_holds_another_lattice_is_neither_overwritten_nor_erased(
     kvs.put("taken", taken)
     with pytest.raises(LatticeMismatchError):
         store.store_dag(KnownDag(dag("taken")))
-    store.erase_dag("taken")
+    store.erase_dag(cb.Dag(name="taken"))
     assert kvs.get("taken") == taken

@@ -45,6 +45,9 @@ class PlayedPorts:
     def on_status(self, address: Address) -> None:
         self.states[address] = OPEN
 
+    def on_listed(self, address: Address) -> None:
+        self.states.setdefault(address, OPEN)
+
     def forget(self, address: Address) -> None:
         self.states.pop(address, None)
 

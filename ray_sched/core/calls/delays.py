@@ -6,12 +6,16 @@ import heapq
 import itertools
 import math
 from collections.abc import Iterator
+from typing import Final
 
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import HOLD, Delayed, NeedsArguments
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.slices import SLICE
+
+FOR_STORE: Final = "the store, which does not answer"
+"""A `Delayed.cause`."""
 
 
 class Delays:
@@ -43,10 +47,10 @@ class Delays:
         if not self.is_far(call):
             heapq.heappush(self.timers, (state.until, next(self._serials), call, state))
 
-    def delay(self, call: Call, until: float, now: float) -> None:
+    def delay(self, call: Call, until: float, now: float, cause: str = "") -> None:
         """Delay a call that is in no queue until this time. This does not use up a retry."""
         error = call.state.error if isinstance(call.state, Delayed) else None
-        self.hold(call, HOLD, Delayed(until, error), now)
+        self.hold(call, HOLD, Delayed(until, error, cause), now)
 
     def is_far(self, call: Call) -> bool:
         """Return whether a job has a delay that is too long for a timer."""

@@ -32,6 +32,8 @@ class ToDelay(NamedTuple):
 
     call: Call
     until: float
+    cause: str
+    """As in `Delayed`."""
 
 
 class Unsendable(NamedTuple):

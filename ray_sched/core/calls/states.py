@@ -86,6 +86,8 @@ class Delayed(Held):
     until: float
     error: str | None = None
     """The error of the attempt that has just failed."""
+    cause: str = field(default="", compare=False)
+    """What the call waits for, if that is not a time. It is not journalled."""
 
     @property
     def detail(self) -> Detail:

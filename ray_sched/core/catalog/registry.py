@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.catalog.dag_plans import LIMITS, Limits, validate_dag
 from ray_sched.errors import (
+    BadMessageError,
     DagExistsError,
     InvalidArgumentError,
     NoResourcesError,
@@ -47,6 +48,14 @@ def kinds_in(stored: bytes | None) -> dict[str, str]:
     """Return the kinds by function in the value of `KINDS`. Raises BadMessageError."""
     entries = parse(shared_pb2.StringSet, stored or b"").keys
     return {name: kind for kind, _, name in (entry.partition(" ") for entry in entries)}
+
+
+def is_deleted_dag(stored: bytes) -> bool:
+    """Return whether the value at a DAG's name marks it as deleted. An empty value does, too."""
+    try:
+        return not stored or parse(cb.Dag, stored).is_deleted
+    except BadMessageError:
+        return False
 
 
 def is_private(function: str) -> bool:

@@ -57,7 +57,8 @@ class AwaitedResults:
         missing = [key for key in keys if self._writers.get(key) != call.id and self.is_missing(key)]
         if missing:
             self._waiting.setdefault(missing[-1], {})[call] = now + CHECK_S
-            self._notices.append(ToDelay(call, now + CHECK_S))
+            cause = f"the result at the store key {missing[-1]!r}, to which an argument refers"
+            self._notices.append(ToDelay(call, now + CHECK_S, cause))
         return bool(missing)
 
     def on_stored(self, keys: Iterable[str]) -> Iterator[Call]:
@@ -67,13 +68,6 @@ class AwaitedResults:
             for call, until in self._waiting.pop(key, {}).items():
                 if _is_delayed_until(call, until):
                     yield call
-
-    def key_for(self, call: Call) -> str:
-        """Return the store key for which a call waits here, or ""."""
-        for key, calls in self._waiting.items():
-            if call in calls and _is_delayed_until(call, calls[call]):
-                return key
-        return ""
 
     def forget_ended_waits(self) -> None:
         for key, calls in [*self._waiting.items()]:

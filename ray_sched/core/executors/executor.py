@@ -83,14 +83,14 @@ class Executor:
     listed: list[str] | None = None
     """`functions` in the order of the last status, which is fast to compare; None if they differ."""
     unconfirmed: dict[str, float] = field(default_factory=dict)
-    """When each function was pinned, or reported by another scheduler.
+    """When each function was pinned.
 
     For a while, these functions count even if a status lacks them, because that status may be older. A status
     of a Cloudburst executor that lists a function confirms it. A native executor's status does not: it may be
     older, too, if the function was pinned there before.
     """
-    peer_reported: set[str] = field(default_factory=set)
-    """The unconfirmed functions that are known only from other schedulers."""
+    peer_reported: dict[str, set[str]] = field(default_factory=dict)
+    """The functions that each other scheduler lists here, as long as the executor has not reported."""
     awaiting_status: bool = False
     """True if the next status counts as a change, for instance because the executor was sent an unpin."""
     unpinned: tuple[str, float] | None = None
@@ -100,13 +100,15 @@ class Executor:
     """
     is_draining: bool = False
     """True from the decision to unpin a function of a Cloudburst executor until the unpin is sent."""
+    kept_for_pin_until: float = 0.0
+    """Until when a Cloudburst executor that restarts for a pin gets no one-shot call; 0 if it gets them."""
     is_cut_off: bool = False
     """True if the connection to a Cloudburst executor has broken, and it is not known yet why."""
 
     is_booked: bool = False
     """True from a one-shot call until the next status."""
     booked_for: str = ""
-    """The function of that call, if it is known."""
+    """The function of the latest such call to the present process, if it is known."""
     free: bool = False
     """True if the executor is in the table's `free` pool."""
     has_capacity: bool = False

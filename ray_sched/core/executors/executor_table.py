@@ -20,7 +20,7 @@ before it, use different connections and can overtake each other.
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -170,6 +170,8 @@ class ExecutorTable(Availability):
         changed |= self._set_functions(executor, functions, now)
         if executor.unpinned and (executor.unpinned[0] not in functions or now >= executor.unpinned[1]):
             executor.unpinned = None
+        if now >= executor.kept_for_pin_until:
+            executor.kept_for_pin_until = 0.0
         changed |= executor.free != self._is_free(executor)
         self._update_free(executor)
         if status.utilization > self._policy.max_utilization:
@@ -202,6 +204,7 @@ class ExecutorTable(Availability):
             or not running
             or executor.awaiting_status
             or executor.unpinned
+            or executor.kept_for_pin_until
             or (executor.suspected and not executor.full)
             or (executor.unconfirmed and not executor.is_native)
             or executor.kind != kind
@@ -245,7 +248,6 @@ class ExecutorTable(Availability):
         executor = self.executors.get(address) or self._add(address, now)
         executor.is_native |= named
         executor.unconfirmed[function] = now
-        executor.peer_reported.discard(function)
         if function not in executor.functions:
             self._add_function(executor, function)
 
@@ -257,6 +259,7 @@ class ExecutorTable(Availability):
         executor = self.executors.get(address)
         if executor is not None and not executor.is_native:
             executor.awaiting_status = True
+            executor.kept_for_pin_until = 0.0
 
     def unpinned(self, address: Address, function: str) -> None:
         """Note that an executor was sent an unpin. It is free after its next status."""
@@ -274,7 +277,12 @@ class ExecutorTable(Availability):
         executor = self.executors.get(address)
         if executor is not None and not executor.takes_runs:
             executor.unpinned, executor.is_draining = (function, now + RESTART_S), False
+            if not self._is_standalone and executor.booked_for and not executor.functions:
+                executor.kept_for_pin_until = now + RESTART_S
             self._update_free(executor)
+
+    def _is_free(self, executor: Executor) -> bool:
+        return not executor.kept_for_pin_until and super()._is_free(executor)
 
     def assume_free(self, address: Address) -> None:
         """Use an executor again that was sent unpins for everything and has not sent a status since."""
@@ -282,25 +290,35 @@ class ExecutorTable(Availability):
         if executor is not None and not executor.functions:
             self._set_free(executor, True)
 
-    def merge_locations(self, locations: Iterable[tuple[str, Address]], now: float) -> None:
-        """Note where functions are according to another scheduler.
+    def merge_locations(
+        self, locations: Iterable[tuple[str, Address]], now: float, sender: str = ""
+    ) -> list[Address]:
+        """Replace the locations that another scheduler lists. Return the executors that nobody lists now.
 
-        Departed executors are ignored, and so are executors whose own status is as recent as the report.
+        Executors that report here are ignored, also after they have departed. Cloudburst schedulers do not
+        name themselves, and count as one `sender`.
         """
+        listed = defaultdict[Address, set[str]](set)
         for function, address in locations:
-            executor = self.executors.get(address)
-            if executor is None:
-                if address in self._departed:
-                    continue
-                executor = self._add(address, now)
-            elif not executor.reported:
-                executor.last_seen = now
-            elif now - executor.last_seen < self._pin_grace_s:
+            if address not in self.executors and address not in self._departed:
+                self._add(address, now)
+            listed[address].add(function)
+        unlisted = []
+        for executor in [self.executors[address] for address in sorted(self.cloudburst)]:
+            if executor.reported:
                 continue
-            if function not in executor.functions:
-                executor.unconfirmed[function] = now
-                executor.peer_reported.add(function)
+            before = executor.peer_reported.pop(sender, set())
+            if executor.address in listed:
+                executor.peer_reported[sender], executor.last_seen = listed[executor.address], now
+            functions = set[str]().union(*executor.peer_reported.values())
+            for function in before - functions:
+                self._remove_function(executor, function)
+            for function in sorted(functions - executor.functions):
                 self._add_function(executor, function)
+            if before and not functions:
+                self.remove(executor.address)
+                unlisted.append(executor.address)
+        return unlisted
 
     def locations(self) -> Iterator[tuple[str, Address]]:
         """Yield where functions are.
@@ -310,13 +328,13 @@ class ExecutorTable(Availability):
         """
         for function, pool in self.functions.items():
             for executor in pool:
-                if function not in executor.peer_reported:
+                if not executor.peer_reported:
                     yield function, executor.address
 
     def _set_functions(self, executor: Executor, listed: list[str], now: float) -> bool:
         """Set an executor's functions to those in a status. Return True if that changed or confirmed any."""
         wanted = set(listed)
-        executor.peer_reported -= wanted
+        executor.peer_reported.clear()
         changed = executor.listed is None
         if not executor.is_native:
             for function in wanted & executor.unconfirmed.keys():
@@ -336,8 +354,7 @@ class ExecutorTable(Availability):
 
         Cloudburst executors do not report restarts, so their statuses are believed sooner.
         """
-        is_own_pin = executor.is_native and function not in executor.peer_reported
-        grace_s = NATIVE_GRACE_S if is_own_pin else self._pin_grace_s
+        grace_s = NATIVE_GRACE_S if executor.is_native else self._pin_grace_s
         return now - executor.unconfirmed.get(function, -math.inf) >= grace_s
 
     def _add_function(self, executor: Executor, function: str) -> None:
@@ -352,7 +369,6 @@ class ExecutorTable(Availability):
         executor.functions.discard(function)
         executor.listed = None
         executor.unconfirmed.pop(function, None)
-        executor.peer_reported.discard(function)
         pool = self.functions.get(function)
         if pool is not None:
             pool.discard(executor)
@@ -384,7 +400,8 @@ class ExecutorTable(Availability):
         for calls in self._recent_calls:
             calls.pop(executor, None)
         self._backing_off.pop(executor, None)
-        self._departed[address] = None
+        if executor.reported:  # other schedulers may name the others again
+            self._departed[address] = None
         if not any(ip == executor.ip for ip, _ in self.executors):
             self.cached_keys.set(executor.ip, ())
             self.cached_keys.fetched_at.pop(executor.ip, None)
@@ -398,6 +415,8 @@ class ExecutorTable(Availability):
         if executor is not None:
             for function in list(executor.functions):
                 self._remove_function(executor, function)
+            executor.booked_for = ""
+            executor.peer_reported.clear()
             self._set_free(executor, False)
             self._forget_load(executor)
 
@@ -472,7 +491,7 @@ class ExecutorTable(Availability):
             (
                 Status(
                     *e.address,
-                    tuple(sorted(e.functions - e.peer_reported)),
+                    tuple(sorted(e.functions)),
                     e.utilization,
                     kind=e.kind,
                     process=e.process,

@@ -15,6 +15,7 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.delays import FOR_STORE
 from ray_sched.core.calls.states import (
     END,
     FORGET,
@@ -243,7 +244,7 @@ class Admission:
         if self._rules.paused and not has_begun and self._hold_if_paused(call, now):
             return
         if self._mode.waits_for_store(call.header):
-            self._delays.delay(call, now + STORE_DELAY_S, now)
+            self._delays.delay(call, now + STORE_DELAY_S, now, FOR_STORE)
             return
         if call.header.is_step and call.header.depth < (depth := self._dag_runs.of_step(call).depth):
             self._table.rewrite(call, call.header.with_depth(depth), call.arguments, now)
@@ -298,4 +299,4 @@ class Admission:
             return
         for call in [each for each in self._dispatcher.waiting if mode.waits_for_store(each.header)]:
             self._dispatcher.waiting.remove(call, may_return=True)
-            self._delays.delay(call, now + STORE_DELAY_S, now)
+            self._delays.delay(call, now + STORE_DELAY_S, now, FOR_STORE)

@@ -25,6 +25,7 @@ from typing import Final
 from ray_sched.core.backoff import retry_delay_s
 from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result
+from ray_sched.core.calls.delays import FOR_STORE
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.calls.notices import StepEnded, ToPlace
 from ray_sched.core.calls.states import (
@@ -216,7 +217,7 @@ class Attempts:
         if isinstance(error, SharedArgumentError):
             self.ask_for_arguments(call, now, into_message=True)
         elif type(error) is NoResourcesError and may_wait:
-            self._delays.delay(call, now + NO_EXECUTOR_DELAY_S, now)
+            self._delays.delay(call, now + NO_EXECUTOR_DELAY_S, now, f"an executor: {error}")
         else:
             self.fail(call, Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now)
 
@@ -238,7 +239,7 @@ class Attempts:
 
     def wait_for_store(self, call: Call, now: float) -> None:
         """Delay a call whose executor cannot read an argument or an input, because the store is away."""
-        self._delays.delay(call, now + NO_STORE_DELAY_S, now)
+        self._delays.delay(call, now + NO_STORE_DELAY_S, now, FOR_STORE)
         self._given.ask_to_bypass_store(self._dag_runs.whole(call), now)
 
     def fail_without_arguments(self, call: Call, now: float) -> None:

@@ -96,8 +96,8 @@ class CallOwner(CallData):
                     self._admission.place(call, now, first=first, has_begun=has_begun)
                 case ToAdmit(step) if isinstance(step.state, Queued):
                     self._admission.admit(step, now, may_send=may_send and self._has_no_rival(step))
-                case ToDelay(call, until) if isinstance(call.state, Queued):
-                    self.delays.delay(call, until, now)
+                case ToDelay(call, until, cause) if isinstance(call.state, Queued):
+                    self.delays.delay(call, until, now, cause)
                 case Unsendable(call, error) if isinstance(call.state, Queued):
                     self.attempts.on_unsendable(call, error, now)
 

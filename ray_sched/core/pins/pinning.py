@@ -10,6 +10,9 @@ What happens to a pin that is:
   wait for it, unless another executor has none. Otherwise each unpin would pile them up on the others.
 - accepted too late: the executor gets an unpin message (`Leftovers`).
 
+With a management node, a Cloudburst executor rejects pins once it has run a one-shot call. If a pin finds no
+other executor, one of these is restarted for it (`_awaits_restart`).
+
 A deleted DAG keeps the pins that its pending calls need, under another name (`retire`). The next DAG of its
 name shares them, or waits for their executors if there are no others.
 
@@ -29,7 +32,7 @@ from typing import Final
 from ray_sched.config import PolicyConfig
 from ray_sched.core.executors.executor import Address, Pin
 from ray_sched.core.executors.executor_table import MAX_STALL_S, RESTART_S, ExecutorTable
-from ray_sched.core.pins.events import Effect, PinRequest, PinsDone, parse_answer_name
+from ray_sched.core.pins.events import Effect, Forget, PinRequest, PinsDone, SendUnpin, parse_answer_name
 from ray_sched.core.pins.placement import Placement
 from ray_sched.core.pins.states import (
     CANCELLED,
@@ -183,6 +186,8 @@ class Pinning:
         self._knows_dags = True
         self._returning: dict[Address, float] = {}
         """Executors that restart, and until when pins wait for them."""
+        self._restarting: dict[Address, tuple[str, float]] = {}
+        """Executors that restart to forget their one-shot calls, each with its kind and a deadline."""
         self._last_tick: float | None = None
 
     def held(self) -> list[Pin]:
@@ -436,8 +441,12 @@ class Pinning:
         """Handle an executor that has left, died, or is silent. `returns` is true if it restarts."""
         restarts = returns and not self._pins.is_native(address)
         if returns:
-            was_unpinned = restarts and any(pin.unpins for pin in self._pins.of(address))
+            has_unpins = address in self._restarting or any(pin.unpins for pin in self._pins.of(address))
+            was_unpinned = restarts and has_unpins
             self._returning.setdefault(address, now + (RESTART_S if was_unpinned else RETURN_S))
+        if self._restarting.pop(address, None) and returns:
+            for wanted in self._pins.of(WANTED):
+                wanted.tried -= {address}
         self._recalled.pop(address, None)
         self._pins.named.discard(address)
         for pin in self._pins.of(address):
@@ -459,6 +468,7 @@ class Pinning:
     def tick(self, now: float) -> list[Effect]:
         """Give up what is overdue, and try lost pins again."""
         self._returning = {address: until for address, until in self._returning.items() if now < until}
+        self._restarting = {key: each for key, each in self._restarting.items() if now < each[1]}
         gap_s = 0.0 if self._last_tick is None else now - self._last_tick
         self._last_tick = now
         for pin in self._pins.of(SENT, CANCELLED, LEAVING):
@@ -539,7 +549,11 @@ class Pinning:
             before = sum(other.state is SENT for other in self._pins.of(executor.address))
             pin.due = now + self._pin_timeout_s * (before + 1)  # it loads one after the other
             self._pins.move(pin, SENT, now, "is asked", executor.address)
-        elif self._may_come_free(pin) or (pin.creation and self._placement.waits_for_answer(pin)):
+        elif (
+            self._may_come_free(pin)
+            or (pin.creation and self._placement.waits_for_answer(pin))
+            or self._awaits_restart(pin, now)
+        ):
             return
         elif pin.creation and (pin.rejected or self._executors.to_add[pin.request.kind]):
             self._fail(pin.dag, self._placement.why_none(pin, self._executors.to_add), now)
@@ -547,6 +561,21 @@ class Pinning:
             # A new DAG looks again at each event: an executor may have started.
             due = now if pin.creation else now + RETRY_S
             pin.tried, pin.rejected, pin.due = frozenset(), False, due
+
+    def _awaits_restart(self, pin: TrackedPin, now: float) -> bool:
+        """Return whether an executor restarts for a pin. The unpin of a one-shot function makes it do so."""
+        kind = pin.request.kind
+        restarts = sum(each == kind for each, _ in self._restarting.values())
+        if restarts >= sum(wanted.request.kind == kind for wanted in self._pins.of(WANTED)):
+            return True
+        for executor in self._placement.used_by_one_shots(kind):
+            if executor.address not in self._restarting:
+                self._restarting[executor.address] = kind, now + RESTART_S
+                self._pins.emit(SendUnpin(executor.address, executor.booked_for))
+                self._pins.emit(Forget(executor.address, executor.booked_for))
+                executor.booked_for = ""
+                return True
+        return restarts > 0
 
     def _may_be_reported(self, function: str, now: float) -> bool:
         """Return whether an executor had a function before a restart, and has not reported since."""

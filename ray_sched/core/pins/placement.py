@@ -73,6 +73,11 @@ class Placement:
         """Return whether an executor has a function, or was sent one."""
         return bool(self._functions_at(executor))
 
+    def used_by_one_shots(self, kind: str) -> list[Executor]:
+        """Return the Cloudburst executors without pins that have loaded the function of a one-shot call."""
+        executors = self._executors.cloudburst_for_one_shots(kind)
+        return [each for each in executors if each.booked_for and not self.is_used(each)]
+
     def may_keep(self, pin: TrackedPin, address: Address) -> bool:
         """Return whether the pin may go to an executor that has its function already."""
         return self._has_capacity(address) and not _conflicts(pin, self._placed(address))

@@ -23,7 +23,7 @@ from ray_sched.core.cloudburst.cloudburst_executors import (
     check_dag_arguments,
     has_native_fields,
 )
-from ray_sched.core.executors.executor import Executor
+from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.policies import Request, Rng, any_reachable
 from ray_sched.core.scheduling.policies.guard import GuardedPolicy
@@ -50,6 +50,7 @@ class _Way:
         self.executors = executors
         self.messages = cloudburst_messages.DagMessages(plan, header, executors)
         self.state = state
+        self.last_executors = frozenset(executors[sink].address for sink in plan.sinks)
 
 
 class Handover:
@@ -92,7 +93,7 @@ class Handover:
         message = cloudburst_messages.function_call(header, header.key_of(call.id), arguments)
         self._data.effects.to_cloudburst.append((executor, cloudburst_messages.CALL, message))
         state = HandedOver((executor.address,), (self._executors.free[executor.kind].sizes,))
-        self._note(call, [executor], state, now)
+        self._note(call, [executor], state, frozenset(state.executors), now)
         self._executors.book(executor, now, header.name)
 
     def send_dag(self, plan: Plan, call: Call, now: float) -> bool:
@@ -115,7 +116,7 @@ class Handover:
                 cloudburst_messages.rename_arrays(each)
         unix_s = call.came_at + self._data.sessions.unix_offset_s
         way.messages.add(self._data.effects.to_cloudburst, call.id, given, unix_s)
-        self._note(call, way.executors, way.state, now)
+        self._note(call, way.executors, way.state, way.last_executors, now)
         return True
 
     def _choose_way(
@@ -150,9 +151,11 @@ class Handover:
             raise NoSuchDagError(f"DAG {plan.name!r} has lost its pins: register it again")
         raise NoResourcesError(f"no executor is available for {function!r} of DAG {plan.name!r}: try again")
 
-    def _note(self, call: Call, picked: list[Executor], state: HandedOver, now: float) -> None:
+    def _note(
+        self, call: Call, picked: list[Executor], state: HandedOver, last: frozenset[Address], now: float
+    ) -> None:
         self._data.table.transition([call], HAND_OVER, now, state)
-        self._data.handed_over.add(call, now)
+        self._data.handed_over.add(call, now, last)
         self.sent += 1
         if self._executors.limits_calls:
             self._executors.note_calls(picked)

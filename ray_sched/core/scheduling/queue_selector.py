@@ -136,7 +136,7 @@ class QueueSelector:
             if now - since >= NO_EXECUTOR_S:
                 why = "its executor exited, and it was not pinned on another one" if restarting else NO_PIN
                 raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {why}")
-            self._notices.append(ToDelay(call, now + PIN_DELAY_S))
+            self._notices.append(ToDelay(call, now + PIN_DELAY_S, f"{name!r} to be pinned on an executor"))
             return None
         # Pinned functions take their calls in order, so the latest call's result stays at a chosen store key.
         if resolved.is_usual and not (resolved.has_cloudburst_functions and call.header.to.key):

@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 
 from ray_sched.core.calls.destination import ONCE
-from ray_sched.core.cloudburst.handed_over_calls import EXECUTOR_ENDED, INGRESS_ENDED, LAST_SENDS_S
+from ray_sched.core.cloudburst.handed_over_calls import (
+    ANNA_GOSSIP_S,
+    EXECUTOR_ENDED,
+    LAST_WRITES_S,
+    TIMED_OUT,
+)
 from ray_sched.core.values.results import RESTORED_S
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -34,41 +39,56 @@ def test_callers_learn_where_the_result_will_be(group: Group) -> None:
     assert [cb.DagSchedule.FromString(body).output_key for body in schedules] == [ONCE + "1"] * 3
 
 
-def test_a_call_gets_one_error_if_any_of_its_executors_ends(group: Group) -> None:
+def exit_of(group: Group, tid: int) -> None:
+    group.owner.handed_over.on_executor_ended(("10.0.0.1", tid), group.now)
+
+
+def errors_after(group: Group, seconds: float) -> dict[str, str]:
+    group.now += seconds
+    group.owner.handed_over.expire(group.now, lambda address: False)
+    return errors(group)
+
+
+def test_a_call_gets_one_error_after_the_exit_of_its_last_executor(group: Group) -> None:
     group.call(CHAIN, "1")
     group.confirm()
-    group.owner.handed_over.on_executor_ended(("10.0.0.1", 2), group.now)
-    assert errors(group) == {}
-    for tid in 1, 0:
-        group.owner.handed_over.on_executor_ended(("10.0.0.1", tid), group.now)
-    assert EXECUTOR_ENDED in errors(group)["1"]
+    for tid in 1, 0, 1:
+        exit_of(group, tid)
+    assert errors_after(group, LAST_WRITES_S / 2) == {}, "its result may be on the way to the store"
+    assert EXECUTOR_ENDED in errors_after(group, LAST_WRITES_S)["1"]
     group.owner.results.expire(group.now + RESTORED_S)
     assert (len(group.effects.fallbacks), group.calls) == (1, {})
 
 
-def test_a_status_after_a_restart_ends_only_the_one_shot_calls_of_the_earlier_ingress(group: Group) -> None:
-    group.table.book(group.table.executors["10.0.0.1", 1], group.now)
-    group.call("f", "earlier")
-    group.call(CHAIN, "chain")
-    group.now += LAST_SENDS_S + 1
-    group.call(CHAIN, "last")
-    group.restart()
-    group.now += 1
-    group.cloudburst(0, "a", "b")
-    group.call("f", "new")
-    group.owner.handed_over.on_between_calls(
-        ("10.0.0.1", 0), group.now, group.owner.handed_over.last_restored_at
-    )
-    assert errors(group).keys() == {"earlier", "last"}
+def test_with_anna_the_error_waits_until_all_replicas_would_have_the_result() -> None:
+    group = Group(**{"kvs.host": "10.0.0.9"})
+    group.cloudburst(0, "a", "b", "c")
+    group.call(CHAIN, "1")
+    exit_of(group, 0)
+    assert errors_after(group, ANNA_GOSSIP_S) == {}
+    assert errors_after(group, 2 * LAST_WRITES_S).keys() == {"1"}
+
+
+@pytest.mark.parametrize("risk", ["first executor", "continuation", "restart"])
+def test_a_call_that_may_still_finish_gets_its_error_only_at_the_time_out(group: Group, risk: str) -> None:
+    if risk == "continuation":
+        group.call(CHAIN, "1", continuation=cb.Continuation(name=CHAIN))
+        exit_of(group, 1)
+    else:
+        group.call(CHAIN, "1")
+        group.restart() if risk == "restart" else exit_of(group, 0)
+    assert errors_after(group, group.config.scheduler.silent_call_timeout_s - 10) == {}
+    assert TIMED_OUT in errors_after(group, 10)["1"]
 
 
 def test_the_next_ingress_stores_the_error_of_a_call_that_was_given_up(group: Group) -> None:
     group.call(CHAIN, "1")
-    group.owner.handed_over.on_executor_ended(("10.0.0.1", 0), group.now)
-    group.now += LAST_SENDS_S + 1
+    exit_of(group, 1)
+    errors_after(group, 2 * LAST_WRITES_S)
     group.call(CHAIN, "last")
+    group.effects.fallbacks.clear()
     group.restart()
-    assert errors(group).keys() == {"1", "last"}
+    assert errors(group).keys() == {"1"}
 
 
 def test_a_call_is_forgotten_after_a_time_out_unless_its_executor_is_silent(group: Group) -> None:
@@ -80,14 +100,3 @@ def test_a_call_is_forgotten_after_a_time_out_unless_its_executor_is_silent(grou
     assert [*group.calls] == ["1"]
     group.owner.handed_over.expire(end, lambda address: False)
     assert (group.calls, errors(group)) == ({}, {})
-
-
-def test_after_a_restart_the_last_calls_and_continued_ones_get_an_error(group: Group) -> None:
-    group.call(CHAIN, "early")
-    group.call(CHAIN, "continued", continuation=cb.Continuation(name=CHAIN))
-    group.now += LAST_SENDS_S + 1
-    group.call(CHAIN, "last")
-    group.restart()
-    assert errors(group).keys() == {"continued", "last"} and INGRESS_ENDED in errors(group)["last"]
-    group.owner.handed_over.on_executor_ended(("10.0.0.1", 0), group.now)
-    assert EXECUTOR_ENDED in errors(group)["early"]

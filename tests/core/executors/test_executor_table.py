@@ -44,13 +44,21 @@ def test_only_the_pin_of_a_cloudburst_executor_is_confirmed_by_the_next_status(n
 # --- other schedulers ---
 
 
-def test_locations_from_other_schedulers_are_merged_unless_the_executor_has_just_reported() -> None:
+def test_locations_from_other_schedulers_are_merged_unless_the_executor_reports_here() -> None:
     t = table()
     t.on_status(status(A), 2.0)
-    t.merge_locations([("f", A), ("f", B)], 2.9)
+    t.merge_locations([("f", A), ("f", B)], 9.0)
     assert holders(t, "f") == {B} and free(t) == {A}
-    t.merge_locations([("f", A)], 3.0)
-    assert holders(t, "f") == {A, B} and free(t) == set()
+
+
+def test_a_location_is_removed_when_no_other_scheduler_lists_it() -> None:
+    t = table()
+    t.merge_locations([("f", A), ("g", A), ("f", B)], 1.0, "one")
+    t.merge_locations([("f", A)], 1.0, "other")
+    assert t.merge_locations([], 2.0, "one") == [B]
+    assert (holders(t, "f"), holders(t, "g")) == ({A}, set())
+    t.merge_locations([("g", B)], 3.0, "other")
+    assert (holders(t, "f"), holders(t, "g"), [*t.executors]) == (set(), {B}, [B])
 
 
 def test_other_schedulers_do_not_bring_back_an_executor_that_left() -> None:
