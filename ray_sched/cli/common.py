@@ -23,6 +23,7 @@ _SETTINGS: Final = {
     "kvs_path": "kvs.path",
     "temporary": "kvs.temporary",
     "mgmt": "mgmt",
+    "schedulers": "executor.scheduler_ips",
     "join": "join",
     "layout": "layout",
     "address": "ray_address",

@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn
 import click
 from click.core import ParameterSource
 
-from ray_sched.cli import apps, job_commands, schedule_commands, tokens
+from ray_sched.cli import apps, copying, job_commands, schedule_commands, tokens
 from ray_sched.cli.arguments import value_of
 from ray_sched.cli.common import (
     connect_to,
@@ -126,6 +126,11 @@ def main() -> None:
     help="Join this running group as a further scheduler, for more capacity and failover.",
 )
 @click.option("--mgmt", metavar="HOST", help="Address of Cloudburst's management node, if you have one.")
+@click.option(
+    "--schedulers",
+    metavar="HOST,...",
+    help="Schedulers that this machine's executors report to and serve.  [default: this group's own]",
+)
 @click.option(
     "--layout",
     metavar="|".join(LAYOUTS),
@@ -303,7 +308,14 @@ def logs(
     print_lines(reading.log_lines(host, address, keys, last, follow))
 
 
-for _command in (*apps.COMMANDS, tokens.token, node, *job_commands.COMMANDS, *schedule_commands.COMMANDS):
+for _command in (
+    *apps.COMMANDS,
+    copying.copy,
+    tokens.token,
+    node,
+    *job_commands.COMMANDS,
+    *schedule_commands.COMMANDS,
+):
     main.add_command(_command)
 
 

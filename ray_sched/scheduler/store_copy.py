@@ -1,0 +1,98 @@
+"""Copies the catalog, or single values, from another store into a running group. Nothing is unpickled."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import closing
+from typing import NamedTuple
+
+from ray_sched.client.options import OF_FUNCTIONS
+from ray_sched.client.session import Session
+from ray_sched.code.signatures import SIGNATURES
+from ray_sched.config import Config
+from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, is_private, private_functions_of
+from ray_sched.errors import KeyMissingError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import LWW
+from ray_sched.kvs.objects import payload_of
+from ray_sched.scheduler.catalog_store import CatalogStore
+from ray_sched.scheduler.catalog_versions import DAG, CatalogVersions
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+from ray_sched.wire.internal_pb2 import DagRecord, FunctionRecord
+
+
+def copy_values(source: KvsClient, target: KvsClient, keys: Collection[str]) -> None:
+    """Merge values into the target's, so that the later write of a key wins.
+
+    Raises KeyMissingError after it has copied the keys that exist, and the errors of both stores.
+    """
+    missing = []
+    for key in dict.fromkeys(keys):
+        lattice = source.get(key)
+        if lattice is None:
+            missing.append(key)
+        else:  # without the source's version
+            target.put(key, LWW(lattice.timestamp, lattice.value) if isinstance(lattice, LWW) else lattice)
+    if missing:
+        raise KeyMissingError(
+            f"the source lacks {len(missing)} of the keys, such as {missing[0]!r}; the others are copied"
+        )
+
+
+class Copied(NamedTuple):
+    functions: list[str]
+    dags: list[str]
+    left_out: list[str]
+    """The DAGs that call an app's function, or one whose code the source lacks."""
+
+
+def copy_catalog(source: KvsClient, target: Session) -> Copied:
+    """Register the source's public functions and DAGs. Raises RaySchedError."""
+    store, versions = CatalogStore(Config(), source), CatalogVersions(source, "")
+    with closing(store.changes):
+        names = store.stored_functions([name for name in store.functions() if not is_private(name)])
+    public = [name for name in sorted(names) if not store.is_deployed(name)]
+    versions.read()
+    with versions.outdated() as items:
+        dags = store.load_dags(sorted(name for kind, name in items if kind == DAG and not is_private(name)))
+
+    records, dag_records = store.function_records(public), store.dag_records([*dags])
+    functions = {
+        name
+        for name in [*public, *private_functions_of(dags.values())]
+        if _copy_function(source, target, name, records.get(name, FunctionRecord()))
+    }
+    complete = [name for name, dag in dags.items() if functions >= {each.name for each in dag.functions}]
+    for name in complete:
+        replicas = dag_records.get(name, DagRecord()).replicas
+        target.register_dag_message(dags[name], replace=True, num_replicas=replicas)
+    left_out = sorted(dags.keys() - complete)
+    return Copied([name for name in public if name in functions], complete, left_out)
+
+
+def _copy_function(source: KvsClient, target: Session, name: str, record: FunctionRecord) -> bool:
+    """Register a function. Return False if the source lacks its code."""
+    stored = source.get(FUNCTIONS + name)
+    if stored is None:
+        return False
+    body, signature = payload_of(stored), source.get_bytes(SIGNATURES + name) or b""
+    if signature or is_private(name):  # it is from a native client
+        function = parse(cb.Value, body)
+        if function.program and (files := source.get_bytes(FUNCTIONS + function.program)):
+            target.kvs.put_expiring(FUNCTIONS + function.program, files, EXPIRES_S if is_private(name) else 0)
+    if options := source.get_bytes(OF_FUNCTIONS + name):
+        target.kvs.put_bytes(OF_FUNCTIONS + name, options)
+    target.register_message(
+        cb.Function(
+            name=name,
+            body=body,
+            expires=is_private(name),
+            signature=signature.decode(),
+            kind=record.kind,
+            batch_size=record.batch_size,
+            batch_wait_s=record.batch_wait_s,
+            replicas=record.replicas,
+        )
+    )
+    return True
