@@ -26,7 +26,7 @@ import cloudpickle
 
 from ray_sched.errors import OtherPythonError
 from ray_sched.reference import CloudburstReference
-from ray_sched.serialization import arrays, cloudpickle_internals, own_modules
+from ray_sched.serialization import arrays, cloudpickle_internals, own_modules, reducers
 from ray_sched.serialization.pickler import REDUCERS, Pickler
 
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
@@ -44,22 +44,22 @@ SCRIPT_MARK: Final = f"{cloudpickle_internals.MAKE_SKELETON}of_script "
 
 It starts like the names of cloudpickle's class constructors, so that one fast search finds both.
 """
-NAMESPACE_MARK: Final = f"__{cloudpickle_internals.MAKE_SKELETON}of_script__"
-"""The key that marks the global variables of the script in a function or an argument."""
 IS_LOCAL: Final = "is_local"
 """A key in the spare argument of cloudpickle's class constructors: the class's name does not identify it."""
+IS_RECEIVED: Final = "is_received"
+"""Another key there: the sender has unpickled the class, so the reader may have the original."""
 ENUM_MEMBERS: Final = "members"
 """A key in the part of a class's state that cloudpickle ignores: the attributes of each member of an enum."""
 from_script: Final[WeakSet[FunctionType]] = WeakSet()
 """On an executor: the functions that were unpickled with `SCRIPT_MARK`, and their copies."""
-sent_classes: Final[WeakSet[type]] = WeakSet()
-"""The classes that this process has pickled with their code."""
+sent_classes: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
+"""By identity: the classes that this process has defined, and then pickled."""
+received_classes: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
+"""On an executor: the identities of the classes that it has unpickled."""
 named_classes: Final[WeakSet[type]] = WeakSet()
 """The unpickled classes that their sender's module had under their names."""
 sentinels: Final[dict[str, object]] = {}
 """The script's `object()` values, by their variables. Pickles refer to this dictionary by its name."""
-caches: Final[WeakValueDictionary[str, Any]] = WeakValueDictionary()
-"""The script's cached functions that were unpickled, by `cache_keys`. Pickles refer to this, too."""
 met_code: Final[ContextVar[list[Any] | None]] = ContextVar("met_code", default=None)
 """If set, this list gets the program's functions and classes that are pickled."""
 
@@ -123,32 +123,27 @@ def take_if_large(taken: list[memoryview], buffer: pickle.PickleBuffer) -> bool:
     return raw.nbytes < arrays.LARGE_BYTES
 
 
-def bytes_opcode(content: bytes) -> bytes:
-    """Return the opcode that pushes bytes on the unpickler's stack."""
-    return pickle.BINBYTES8 + len(content).to_bytes(8, "little") + content
-
-
 def global_opcode(module: str, name: str) -> bytes:
     """Return the opcode that imports an object, and pushes it on the unpickler's stack."""
     return pickle.GLOBAL + f"{module}\n{name}\n".encode()
 
 
-def function_opcodes(function: Callable[..., Any], fallback: Callable[..., Any]) -> bytes:
-    """Return the start of a pickle that pushes a function of this package on the unpickler's stack.
-
-    A process that has not imported the function's module, such as a Cloudburst executor, gets `fallback`.
-    The opcodes are written here, because a pickler would use the memo of the pickle that follows.
-    """
-    module = f"csys\nmodules.get\n(V{function.__module__}\ntR"  # sys.modules.get(module)
-    other = f"c{fallback.__module__.lstrip('_')}\n{fallback.__name__}\n"
-    return pickle.PROTO + b"\x04" + f"cbuiltins\ngetattr\n({module}V{function.__name__}\n{other}tR".encode()
+def optional_function(function: Callable[..., Any], fallback: Callable[..., Any]) -> PickledCall:
+    """Return what loads as a function of this package; as `fallback` on a Cloudburst executor."""
+    module = PickledCall(dict.get, Variable("sys", "modules"), function.__module__)
+    return PickledCall(getattr, module, function.__name__, fallback)
 
 
-def with_number(number: int, pickled: bytes) -> bytes:
-    """Return a pickle that loads as `pickled` does, and differs for each number."""
-    if not number:
-        return pickled
-    return pickle.PROTO + b"\x04" + pickle.INT + b"%d\n" % number + pickle.POP + pickled
+def identity_of(cls: type) -> str:
+    """Return an id that a class has in common with its unpickled copies, and with no other class."""
+    if (identity := received_classes.get(cls)) is None:
+        sent_classes[identity := cloudpickle_internals.tracked_id(cls)] = cls
+    return identity
+
+
+def is_script(variables: Mapping[str, Any]) -> bool:
+    """Return whether these are the global variables of a script. Under `exec`, no module has them."""
+    return bool(variables.get("__name__", "__main__") == "__main__")
 
 
 def dumps_with_code(
@@ -269,10 +264,11 @@ class _WithCode(Pickler):
             make, (name, *variables) = self.dispatch_table[ModuleType](obj)
             return make, (name, *map(self._imported, variables))
         if type(obj) is object and (name := _name_of_sentinel(obj)):
-            return _reduce_once_per_process("sentinels", name, PickledCall(object))
+            return _reduce_sentinel(name)
         if not isinstance(obj, (type, FunctionType)):
             return NotImplemented
         if obj.__module__ == "__main__" and is_generic(obj):
+            note_code(obj)
             return _reduce_generic(obj)
         reduced = super().reducer_override(obj)
         if reduced is NotImplemented or len(reduced) < 3:
@@ -280,14 +276,15 @@ class _WithCode(Pickler):
         note_code(obj)
         make, arguments, (attributes, state), *rest = reduced
         if isinstance(obj, type):
-            sent_classes.add(obj)
             attributes = self._imported(_attributes_of(obj, attributes))
             if members := member_attributes(obj):
                 state = {ENUM_MEMBERS: members}
             return make, _constructor_arguments(obj, arguments), (attributes, state), *rest
+        of_classes = sorted(obj.__globals__.keys() & reducers.read_by_classes(obj.__code__))
+        used = state["__globals__"] | {name: obj.__globals__[name] for name in of_classes}
         state = {
             **state,
-            "__globals__": self._imported(state["__globals__"]),
+            "__globals__": self._imported(used),
             "__defaults__": obj.__defaults__ and tuple(map(self._stand_in, obj.__defaults__)),
             "__kwdefaults__": obj.__kwdefaults__ and self._imported(obj.__kwdefaults__),
         }
@@ -307,10 +304,6 @@ class ByName(_WithCode):
     needs_modules = False
     """Whether the reader of the pickle has to import one of the program's modules."""
     references: References = MappingProxyType({})
-    namespace: dict[str, Any] | None = None
-    """The global variables that get the `NAMESPACE_MARK`."""
-    cache_keys: Mapping[int, str] = MappingProxyType({})
-    """By id: the cached functions that a process loads only once, each with a hash of what it does."""
 
     def reducer_override(self, obj: Any) -> Any:
         if executors_python and type(obj) is FunctionType and obj in made_by:
@@ -323,30 +316,21 @@ class ByName(_WithCode):
         if name == cloudpickle_internals.MODULE and type(obj) is FunctionType:
             return NotImplemented
         if not isinstance(name, str) or not own_modules.is_own(name):
-            return self._by_value(obj)
+            return super().reducer_override(obj)
         if name == "__main__":
-            reduced = self._by_value(obj)
+            reduced = super().reducer_override(obj)
             return _named_in_script(obj, reduced) if type(obj) is FunctionType else reduced
         self.needs_modules = True
         if type(obj) is ModuleType:
+            note_code(obj)
             return importlib.import_module, (name,)
         if home := home_of(obj):
             note_code(obj)
             return home[1] if home[1] == obj.__qualname__ else (_named, home)
-        reduced = self._by_value(obj)
+        reduced = super().reducer_override(obj)
         module = sys.modules.get(name)
         if type(obj) is FunctionType and module and obj.__globals__ is vars(module):  # a closure or a lambda
             return with_globals(PickledCall(vars, module), reduced)
-        return reduced
-
-    def _by_value(self, obj: Any) -> Any:
-        if key := self.cache_keys.get(id(obj)):
-            make, arguments = _reduce_cached(obj)
-            return _reduce_once_per_process("caches", key, PickledCall(make, *arguments))
-        reduced = super().reducer_override(obj)
-        if type(obj) is FunctionType and obj.__globals__ is self.namespace and reduced is not NotImplemented:
-            _, (_, variables, *_), *_ = reduced
-            variables[NAMESPACE_MARK] = True
         return reduced
 
     def _stand_in(self, value: Any) -> Any:
@@ -362,13 +346,11 @@ def note_code(obj: Any) -> None:
         met.append(obj)
 
 
-def _reduce_once_per_process(table: str, key: str, copy: PickledCall) -> Any:
-    """Reduce an object to the entry of a table in this module. The first copy becomes that entry.
-
-    A process without the table, such as a Cloudburst executor, uses each copy.
-    """
+def _reduce_sentinel(name: str) -> Any:
+    """Reduce an `object()` to its entry in `sentinels`. A Cloudburst executor uses each copy instead."""
     module = PickledCall(dict.get, Variable("sys", "modules"), __name__)
-    return PickledCall(getattr, PickledCall(getattr, module, table, {}), "setdefault"), (key, copy)
+    table = PickledCall(getattr, module, "sentinels", {})
+    return PickledCall(getattr, table, "setdefault"), (name, PickledCall(object))
 
 
 def _name_of_sentinel(sentinel: object) -> str:
@@ -385,18 +367,19 @@ def _name_of_sentinel(sentinel: object) -> str:
 
 def _constructor_arguments(cls: type, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
     """Complete the arguments with which cloudpickle creates a class or an enum."""
-    *first, class_id, spare = arguments
+    *first, _, _ = arguments
+    marks: dict[str, Any] = {IS_LOCAL: not is_named(cls), IS_RECEIVED: cls in received_classes}
     if isinstance(cls, enum.EnumMeta):  # cloudpickle leaves out the aliases
         first[3] = {name: member._value_ for name, member in _members_of(cls).items()}
+        marks[reducers.MEMBER_DATA] = reducers.member_data(cls)
     else:
+        first[2] = reducers.bases_of(cls, first[2])
         if cls.__qualname__ != cls.__name__:
             first[3]["__qualname__"] = cls.__qualname__  # its module may have a class of this name
-        if not cls.__dictoffset__ and NamedTuple not in first[2]:  # that base sets them itself
+        if not cls.__dictoffset__:
             # cloudpickle's copy would have a `__dict__`, so its objects would not load as this class.
             first[3]["__slots__"] = vars(cls).get("__slots__", ())
-    if not is_named(cls):
-        spare = {IS_LOCAL: True}
-    return *first, class_id, spare
+    return *first, identity_of(cls), {key: value for key, value in marks.items() if value} or None
 
 
 def is_named(code: Any) -> bool:
@@ -483,6 +466,7 @@ def _reduce_cached(function: Any) -> Any:
     """Pickle a function with `functools.lru_cache` as others: by its name, or with its code."""
     if not own_modules.is_own(function.__module__):
         return function.__qualname__
+    note_code(function)
     return functools.lru_cache(**function.cache_parameters()), (function.__wrapped__,)
 
 

@@ -24,6 +24,7 @@ STORED_NAMES = {
     "cluster.own_group": "start",
     "code.large_variables": "_assembled",
     "code.served": "Served _served",
+    "code.variables": "_set",
     "pickling": "_named",
     "runtime.error_pickles": "_inner_error",
     "runtime.placeholders": "result_of",

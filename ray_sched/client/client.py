@@ -36,7 +36,6 @@ from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.client.values.aliases import CallableObjects
 from ray_sched.client.values.item_packer import ItemPacker, are_passive
 from ray_sched.code.captured import Captured
-from ray_sched.code.definitions import expire_hashes
 from ray_sched.code.function_code import build_function
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import InvalidArgumentError, NotRunningError, RaySchedError, TimedOutError
@@ -253,7 +252,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             remote = remote.fixed(is_brief)
             if (blocks := remote.block_maker(chunk_size)) and is_private(remote.name):
                 is_passive = buffersize is None and are_passive(iterables)
-                packer = ItemPacker(blocks.pack, self._share_for_items, is_passive=is_passive)
+                packer = ItemPacker(blocks, self._share_for_items, is_passive=is_passive)
                 blocks = blocks._replace(pack=packer.pack)
             if type(fn) not in _WITHOUT_OBJECTS:
                 objects = CallableObjects(fn)
@@ -376,7 +375,6 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
                 "cannot schedule new futures after interpreter shutdown: submit calls before the program "
                 "exits"
             )
-        expire_hashes()
         if isinstance(function, RemoteFunction) and tracing.current() is None:
             return function.of_client(self)
         if isinstance(function, (RemoteFunction, RemoteDag)):

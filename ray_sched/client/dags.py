@@ -27,7 +27,7 @@ from ray_sched.client.request_builders import DagFunction, build_dag, build_dag_
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.uploads.registration import Registration, Snapshot
 from ray_sched.client.values.arguments import ArgumentDependencies
-from ray_sched.code.definitions import in_results
+from ray_sched.code.definitions import ReachedCode, captured_with, in_results
 from ray_sched.code.function_code import build_function
 from ray_sched.code.served import Served
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, arguments_of, is_private
@@ -70,6 +70,10 @@ def _with_setup(function: Any) -> Served | None:
     return served if isinstance(served, Served) and served.setup is not None else None
 
 
+class _NewCodeError(Exception):
+    """The arguments of a call have code that the DAG's functions lack."""
+
+
 class _Registration:
     """Registers a DAG and its functions when it is called, and again before they expire."""
 
@@ -77,6 +81,8 @@ class _Registration:
     """A copy on an executor lacks the snapshot, and must share idempotency keys with the original."""
     result_code: frozenset[Any] = frozenset()
     """The program's functions and classes that its results may contain."""
+    _code: ReachedCode = frozenset()
+    """The code in the arguments of its calls. The functions that get arguments have it, too."""
 
     def __init__(
         self, client: Session, function: Callable[..., Any], public_name: str | None, num_replicas: int
@@ -119,7 +125,7 @@ class _Registration:
         with self._lock, suppress(StoreDownError) if is_current and self.name else nullcontext():
             if self.name == self._public_name and self._client.kvs.deleted([self.name]):
                 return  # it stays deleted, so its calls are refused
-            snapshot = Snapshot(self._client, self.function)
+            snapshot = Snapshot(self._client, self.function, captured_with(self.function, self._code))
             calls = tracing.trace(self.function, self.signature)
             traced = sorted({call.function.title for call in calls if call.function is not None})
             callees = self._replace_functions(calls)
@@ -134,6 +140,12 @@ class _Registration:
                 renewals.by_name[self.name] = self.register
             else:
                 renewals.by_name.pop(self.name, None)  # `register_dag` has added it
+
+    def check_code(self, code: ReachedCode) -> None:
+        """Raise _NewCodeError if the DAG has to be registered again for the code in some arguments."""
+        if self._public_name is None and self.function is not None and not code <= self._code:
+            self._code, self._renew_at = self._code | code, 0.0
+            raise _NewCodeError
 
     def _replace_functions(self, calls: list[tracing.TracedCall]) -> dict[str, str]:
         """Replace the function of each traced call by the form that is stored in the DAG.
@@ -206,7 +218,8 @@ class _Registration:
         made = [*dict.fromkeys(call.name for call in group.values())]
         step = tracing.step_function(group, sorted(needed), gets_inputs=gets_inputs)
         title = f"{self.title}/{'-'.join(made[:MOST_NAMES])}"
-        message = build_function(step, title, surroundings=self._client.environment.surroundings())
+        code = self._code if tracing.inputs_of(group.values()) else frozenset()
+        message = build_function(step, title, surroundings=self._client.environment.surroundings(), code=code)
         digest = hashlib.sha256(b"%d" % min(group) + message.body).hexdigest()[:12]
         message.name, message.expires = f"{message.name}{GENERATED_MARK}{digest}", True
         return message
@@ -242,7 +255,8 @@ class _Registration:
         """Pickle the DAG so that functions on executors can call it, but not register it."""
         self.register()
         state = {**vars(self), "function": None, "_lock": None, "_snapshot": None}
-        state.pop("result_code", None)
+        for name in "result_code", "_code":
+            state.pop(name, None)
         return {**state, "_pickled_fingerprint": self.fingerprint} if self.fingerprint else state
 
 
@@ -362,14 +376,19 @@ class RemoteDag(Generic[P, R]):
             self._check_lasts(options.at.timestamp() - time.time() if options.at else options.delay_s or 0)
         if options.key is not None:
             options = replace(options, fingerprint=registration.fingerprint)
-        future = self._client.router.maker(registration.name, options).call_dag(
-            registration.name,
-            self._arguments(values),
-            options=with_handler(self._client, options),
-            timeout_s=self._client.timeout_or_default(None),
-            register=registration.register,
-            enqueues=enqueues,
-        )
+        try:
+            future = self._client.router.maker(registration.name, options).call_dag(
+                registration.name,
+                self._arguments(values),
+                options=with_handler(self._client, options),
+                timeout_s=self._client.timeout_or_default(None),
+                register=registration.register,
+                enqueues=enqueues,
+                check_code=registration.check_code,
+            )
+        except _NewCodeError:
+            registration.register()
+            return self._call(values, options, enqueues=enqueues)
         if registration.result_code:
             future.code |= registration.result_code
         return future

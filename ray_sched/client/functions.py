@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
 from ray_sched.client.calls.option_values import Handler
-from ray_sched.client.calls.pending_block import BlockMaker
+from ray_sched.client.calls.pending_block import BlockMaker, CallTarget
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.request_builders import build_arguments, check_consistency
 from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
-from ray_sched.client.uploads.registration import Registration, qualified_name
+from ray_sched.client.uploads.registration import MapVersions, Registration, qualified_name
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.around import without_settings
 from ray_sched.code.captured import HasFunction, is_code, is_imported
@@ -230,6 +230,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
     """The Python function, which runs in this process. It is None if only the function's name is known."""
     _pickled_fingerprint = ""
     """A copy on an executor lacks the Python function, and must share idempotency keys with the original."""
+    _of_map: MapVersions | None = None
 
     def __init__(
         self,
@@ -379,6 +380,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
                 timeout_s=client.timeout_or_default(None),
                 in_position=in_position,
                 enqueues=True,
+                target_for=remote._registered_with,
             )
 
     async def aenqueue(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
@@ -387,6 +389,14 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         If the awaiting task is cancelled, the job may still be enqueued.
         """
         return await asyncio.to_thread(self.enqueue, *args, **keywords)
+
+    def _registered_with(self, code: frozenset[Any]) -> CallTarget | None:
+        """Return what `_registered` does if the code in a job's arguments needs another version."""
+        if not isinstance(self._name, Registration) or not self._name.is_private:
+            return None
+        if target := self._name.target_for(code, may_send_body=False):
+            self._client.check_function(target.name, target.register)
+        return target and target._replace(register=None)
 
     def _has_known_key(self) -> bool:
         key, client = self._options.key, self._client
@@ -401,6 +411,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         arguments = build_arguments(
             f"function {title(name)!r}", name, args, keywords, needs, False, in_position
         )
+        if target := remote._registered_with(needs.needed):
+            name = target.name
         header = header_for_schedule(client, name, remote._options, needs)
         header.consistency = check_consistency(remote._consistency)
         return header, arguments.SerializeToString()
@@ -496,10 +508,16 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             items=items,
             function=body,
             in_position=in_position,
+            target_for=self._target_for if self._of_map or _is_private(self._name) else None,
         )
         if self._result_code:
             future.code = future.code.union(self._result_code)
         return future
+
+    def _target_for(self, code: frozenset[Any]) -> CallTarget | None:
+        if isinstance(self._name, Registration):
+            return self._name.target_for(code, may_send_body=True)
+        return None if self._of_map is None else self._of_map.target_for(code)
 
     def fixed(self, is_brief: bool) -> RemoteFunction[P, R]:
         """Return the function as it is now, whatever the program changes later. For `Client.map`.
@@ -510,10 +528,12 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             return remote.fixed(is_brief)
         if isinstance(self._name, str):
             return self
-        name, body = self._name.for_call() if is_brief else (self._name.register(), b"")
+        name, body, _ = first = self._name.target(may_send_body=is_brief)
         options = self._for_call(self._options)
         fixed: RemoteFunction[P, R] = RemoteFunction(self._client, name, self._consistency, options=options)
         fixed._body, fixed._register, fixed._result_code = body, self._register, self._result_code
+        if self._name.is_private:
+            fixed._of_map = MapVersions(self._name, first, may_send_body=is_brief)
         return fixed
 
     def block_maker(self, chunk_size: int) -> BlockMaker | None:
@@ -526,6 +546,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             timeout_s=self._client.timeout_or_default(None),
             register=self._register,
             function=self._body,
+            versions=self._of_map,
         )
 
     def _in_position(self, args: Sequence[Any], keywords: dict[str, Any]) -> Sequence[str]:
@@ -548,6 +569,10 @@ class RemoteFunctionOf(RemoteFunction[P, R], Generic[P, R, T]):
     """For type checkers: a remote function whose Python function returns a coroutine or an iterator, `T`."""
 
     function: Callable[P, T]  # type: ignore[assignment]
+
+
+def _is_private(name: str | Registration) -> bool:
+    return type(name) is Registration and name.is_private
 
 
 def _remote_function(

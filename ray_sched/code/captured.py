@@ -14,7 +14,7 @@ import logging
 import operator
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from types import (
@@ -50,9 +50,8 @@ BUFFER_SPEEDUP: Final = 40
 """Comparing an array is about this many times as fast as pickling other objects of its size."""
 CHECKS_BEFORE_HINT: Final = 10
 SLOW_CHECKS: Final = (
-    "A function or its argument refers to %s, which is large, and each submit checks all of it for changes. "
-    "If it does not change in place, call remote = client.function(f) once and then remote(x), or use one "
-    "client.map."
+    "A function or its argument refers to %s, which is large, and each call checks all of it for changes. "
+    "Use one client.map, or pass it as an argument after client.share(value, copy=False)."
 )
 _WHOLE: Final[Collection[Path]] = ((),)
 _OF_PYTHON: Final = ("_abc_impl", "__annotate_func__")
@@ -104,8 +103,6 @@ class Captured:
         self.functions: list[FunctionType] = []
         self.remote: list[HasFunction] = []
         """The remote functions that are called."""
-        self.cached: list[Any] = []
-        """The functions with `functools.cache`, and the classes that have such methods."""
         self.values: list[tuple[str, Any]] = []
         """The values of all variables that are used, each with a description of its place."""
         self.variables: dict[Place, Any] = {}
@@ -141,6 +138,8 @@ class Captured:
         self._namespaces: list[Mapping[str, Any]] = []
         self._sizes: list[int] = []
         self._seen: dict[Any, Any] = {}
+        self.names: dict[VariableKey, str] = {}
+        """The name of each variable in `assigned`, as in `values`."""
         self._left = [*roots]
         own_modules.find()
         self._walker: _Walker | None = None
@@ -158,15 +157,19 @@ class Captured:
         has_same_sizes = [*map(len, self._namespaces)] == self._sizes
         return has_same_sizes and all(map(operator.is_, map(_call, self._look_ups), self._watched))
 
+    def has(self, value: Any) -> bool:
+        """Return whether the walk has met an object."""
+        return id(value) in self._seen
+
     def key_of(self, place: Place) -> VariableKey:
         """Return the key in `assigned` for one of the `variables`."""
         if place.owner:
             return id(self.owners.get(place._replace(name=""))), place.name
         return id(getattr(sys.modules.get(place.module), "__dict__", None)), place.name
 
-    def count_checks(self, counts: Counter[str]) -> None:
+    def count_checks(self, counts: Counter[str], large: Iterable[Any]) -> None:
         """Count a check of each large object for changes, and log one hint if it is checked often."""
-        for what in map(self.describe, self.large):
+        for what in map(self.describe, large):
             counts[what] += 1
             if counts[what] == CHECKS_BEFORE_HINT:
                 log.warning(SLOW_CHECKS, what)
@@ -202,7 +205,6 @@ class Captured:
             self._left.append(value.function)
         elif kind is CACHED:
             self.may_keep_state = True
-            self.cached.append(value)
             self._define(pickling.home_of(value), value)
             self._left.append(value.__wrapped__)
         elif kind is MethodType:
@@ -270,8 +272,6 @@ class Captured:
         if issubclass(type(pickling.find_in(sys.modules.get(cls.__module__), cls.__qualname__)), type):
             self._define((cls.__module__, cls.__qualname__), cls)  # even if a reload has replaced it
         self._left += *cls.__bases__, type(cls)
-        if owner and caches_of(cls):
-            self.cached.append(cls)
         self._watch(members, members)
         for name, member in members_of(cls).items():
             kind = type(member)
@@ -287,6 +287,7 @@ class Captured:
             elif is_code(member) or is_setting(cls, name, member):
                 self._found(str(place), member, _WHOLE)
                 self.assigned[id(cls), name] = member
+                self.names[id(cls), name] = str(place)
             else:
                 continue
             # Decorators such as `dataclass` generate special methods, and do so again on executors.
@@ -356,6 +357,7 @@ class Captured:
             if value is not MISSING:
                 self._found(str(place), value, ())
                 self.assigned[id(variables), name] = value
+                self.names[id(variables), name] = str(place)
             if is_own(place.module) and _is_module(variables):
                 if value is not MISSING:
                     self.variables[place] = value
@@ -409,6 +411,15 @@ class _Walker(Pickler):
                     return int, (), (*reduced[:3], *[[*(items or ())] for items in reduced[3:5]])
             self._found += [*getattr(obj, "__dict__", {}).values()]
         return int, ()
+
+
+def objects_in(value: Any) -> list[Any]:
+    """Return the objects that a value's pickle would contain, except constants."""
+    if type(value) in CONSTANTS:
+        return []
+    walker = _Walker([])
+    walker.walk(value)
+    return [each for _, each in walker.memo.copy().values() if type(each) not in CONSTANTS]
 
 
 class _Nowhere:

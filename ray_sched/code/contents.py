@@ -1,21 +1,22 @@
-"""Detects the changes that the identity of a variable's value does not show, and those that only it shows.
+"""Detects changes of the program's variables: in place, and by assignments.
 
-A function is sent again if an object that it refers to was modified in place. It is also sent again if the
-program assigns a new object that equals the old one: calls may have modified their copy of the old one.
+Each variable has a count of its changes, which is sent with it. So a version never comes back, even if its
+values do: calls may have modified their copy. For the same reason, an equal new object counts, too.
 """
 
 from __future__ import annotations
 
+import math
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 from blake3 import blake3
 
-from ray_sched.code.byte_code import uses_of
 from ray_sched.code.captured import CONSTANTS, Captured, VariableKey, is_code
+from ray_sched.code.large_variables import LARGE_BYTES
 from ray_sched.code.plain_data import PlainData
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.serialization import arrays
@@ -36,10 +37,13 @@ class Contents:
         return self._plain.is_same() and (not self._others or checksum_of(self._others) == self._checksum)
 
 
-def checksum_of(values: Iterable[Any]) -> bytes:
-    """Return a hash of some objects. It is faster than `hash_of`, but only valid in this process."""
+def checksum_of(values: Iterable[Any], *, max_buffer_bytes: float = math.inf) -> bytes:
+    """Return a hash of some objects. It is faster than `hash_of`, but only valid in this process.
+
+    The content of arrays with more than `max_buffer_bytes` is left out.
+    """
     checksum = blake3()
-    pickler = _Checksum(lambda part: checksum.update(memoryview(part).cast("B")))
+    pickler = _Checksum(lambda part: checksum.update(memoryview(part).cast("B")), max_buffer_bytes)
     for value in values:
         with suppress(Exception):  # sending the value reports the error
             pickler.dump(value)
@@ -49,11 +53,14 @@ def checksum_of(values: Iterable[Any]) -> bytes:
 class _Checksum(Pickler):
     """Writes a pickle that is only compared. It continues after objects that cannot be pickled."""
 
-    def __init__(self, write: Callable[[Any], object]) -> None:
+    def __init__(self, write: Callable[[Any], object], max_buffer_bytes: float) -> None:
         self._write = write
+        self._max_buffer_bytes = max_buffer_bytes
         super().__init__(SimpleNamespace(write=write), 5, buffer_callback=self._on_buffer)
 
     def _on_buffer(self, buffer: Any) -> None:
+        if buffer.raw().nbytes > self._max_buffer_bytes:
+            return
         if (in_file := arrays.range_of(buffer.raw())) is None:
             self._write(buffer.raw())
         else:
@@ -76,39 +83,59 @@ class _Checksum(Pickler):
         return int, (id(obj),)
 
 
-# --- assignments ---
+# --- counting changes ---
 
 
-class _Assignment(NamedTuple):
+class _State(NamedTuple):
     number: int
     identity: int
+    checksum: object
     keep: Any
     """A weak reference to the object, or small plain data itself, so that no other object passes for it."""
 
     def is_of(self, value: Any) -> bool:
+        if type(value) in CONSTANTS:
+            return True
         return self.keep() is value if type(self.keep) is weakref.ref else self.identity == id(value)
 
 
-_latest: Final = BoundedDict[VariableKey, _Assignment](MAX_VARIABLES)
-_stored_by_calls: Final[set[str]] = set()
-"""The global variables that any of the program's code was seen to assign."""
+_latest: Final = BoundedDict[VariableKey, _State](MAX_VARIABLES)
+_total = 0
 
 
-def count_assignments(captured: Captured) -> dict[VariableKey, int]:
-    """Return how often each variable has got a new value that calls may change."""
-    _stored_by_calls.update(*[uses_of(each.__code__).stored_globals for each in captured.functions])
-    small, others = {*map(id, captured.small)}, {*map(id, captured.not_small)}
-    counts: dict[VariableKey, int] = {}
-    for variable, value in captured.assigned.items():
-        identity = id(value)
-        is_stored = variable[1] in _stored_by_calls and type(value) in CONSTANTS
-        if not (identity in small or identity in others or is_stored):
-            continue
-        if (latest := _latest.get(variable)) is None or not latest.is_of(value):
-            try:
-                keep: Any = weakref.ref(value)
-            except TypeError:  # a built-in object
-                keep = value if is_stored or (identity in small and PlainData().add(value)) else None
-            latest = _latest[variable] = _Assignment(latest.number + 1 if latest else 0, identity, keep)
-        counts[variable] = latest.number
-    return counts
+class ChangeCounts:
+    """How often the program has changed each variable that some code uses, as far as submits have seen."""
+
+    def __init__(self, captured: Captured) -> None:
+        small = {*map(id, captured.small)}
+        self.counts: Mapping[VariableKey, int] = {
+            variable: _count(variable, value, is_small=id(value) in small)
+            for variable, value in captured.assigned.items()
+        }
+        self._total = -1
+
+    def is_same(self) -> bool:
+        """Return False if the submit of other code has seen a change, even if it was undone since."""
+        total = _total
+        if self._total != total:
+            if any((state := _latest.get(key)) and state.number != n for key, n in self.counts.items()):
+                return False
+            self._total = total
+        return True
+
+
+def _count(variable: VariableKey, value: Any, *, is_small: bool) -> int:
+    global _total
+    checksum: object = None
+    if type(value) in CONSTANTS:
+        checksum = type(value), (hash(value) if type(value) in (str, bytes, int) else repr(value))
+    elif not is_code(value):  # the pickle has the hashes of large arrays, and a second pass would be slow
+        checksum = checksum_of([value], max_buffer_bytes=LARGE_BYTES)
+    if (latest := _latest.get(variable)) is None or latest.checksum != checksum or not latest.is_of(value):
+        try:
+            keep: Any = weakref.ref(value)
+        except TypeError:  # a built-in object
+            keep = value if is_small and PlainData().add(value) else None
+        latest = _latest[variable] = _State(latest.number + 1 if latest else 0, id(value), checksum, keep)
+        _total += bool(latest.number)
+    return latest.number

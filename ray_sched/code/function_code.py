@@ -9,24 +9,28 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import operator
 import pickle
 from collections.abc import Mapping
 from types import FunctionType
 from typing import Any, Final
 
 from ray_sched import pickling
-from ray_sched.code import definitions, process_objects, sources, variables
+from ray_sched.code import definitions, process_objects, sources
 from ray_sched.code.annotations import names_in
 from ray_sched.code.captured import CACHED, Captured
 from ray_sched.code.changed_code import with_changed_code
-from ray_sched.code.contents import count_assignments
+from ray_sched.code.contents import ChangeCounts
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
 from ray_sched.code.source_lines import lines_of
 from ray_sched.code.surroundings import log_levels
+from ray_sched.code.variables import ModuleValues
 from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM, RUN
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, OtherPythonError
+from ray_sched.runtime.placeholders import using
+from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import PROTOCOL
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name
@@ -49,22 +53,27 @@ def build_function(
     large: list[Piece] | None = None,
     annotated: Any = None,
     surroundings: bytes = b"",
+    code: definitions.ReachedCode = frozenset(),
+    changes: ChangeCounts | None = None,
+    met: list[Any] | None = None,
 ) -> cb.Function:
     """Return the message that registers a function, or a class as `(cls, args)`.
 
     `captured` is what the function refers to, if that is known. Large variables are added to `large` instead
     of the message, if that is given. `annotated` is the function from which this one has its signature.
-    `surroundings` is as in `Value`. Raises InvalidArgumentError.
+    `surroundings` is as in `Value`. `code` is what the arguments of its calls need; `captured` includes it.
+    `met` gets the `pickling.met_code` of its pickle. Raises InvalidArgumentError.
     """
     check_name("a function", name)
     body = _checked(function, name)
-    captured = captured or Captured(body)
+    captured = captured or definitions.captured_with(body, code)
     sources.need(captured.imports)
     captured = with_changed_code(captured)
     program = sources.current()
     process_objects.watch()
     try:
-        value = _pickled(body, name, captured, large)
+        with using(pickling.met_code, met):
+            value = _pickled(body, name, captured, large, code, changes or ChangeCounts(captured))
         names = {} if expires else names_in(annotated or body)
         signature = "" if expires else signature_of(body, names)
         value.annotation_names.update(_pickles_of(names))
@@ -92,29 +101,49 @@ def build_function(
             f"function {name!r} and the objects that it refers to take "
             f"{len(body) / 1e6:,.0f} MB: pass large objects as arguments, or upload them with client.share"
         )
-    process_objects.warn(name)
+    process_objects.warn(name, captured)
     message.body = body
     return message
 
 
-def _pickled(body: Any, name: str, captured: Captured, large: list[Piece] | None) -> cb.Value:
-    """Return a function with its variables. Raises what pickling them raises."""
+def _pickled(
+    body: Any, name: str, captured: Captured, large: list[Piece] | None, code: definitions.ReachedCode,
+    changes: ChangeCounts,
+) -> cb.Value:  # fmt: skip
+    """Return a version: a function with further code and all variables. Raises what pickling them raises."""
     has_array = captured.largest_buffer_bytes >= LARGE_BYTES  # only protocol 5 does not copy it
-    file = None if large is None else Pieces(large)
-    on_buffer = file.on_buffer if file and has_array else None
-    definitions.expire_hashes()
-    sent = variables.pickle_variables(captured, large)
-    pickler = pickling.ByName(5 if on_buffer else PROTOCOL, on_buffer, file)
-    definitions.prepare(pickler, captured, sent)
-    code = pickling.with_number(sum(count_assignments(captured).values()), pickler.dumps(body))
-    if pickler.needs_modules or sent or large:
-        value = cb.Value(named=code, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])
-        value.data_bytes = sum(len(piece.content) for piece in large or ())
-        if len(code) <= MAX_TWICE and not pickling.executors_python and not large:
-            value.body = _with_code(body, name)
-    else:
-        value = cb.Value(body=code)
+    with using(pickling.met_code, None):
+        modules = ModuleValues(captured, changes.counts, may_split=large is not None)
+    counts = {captured.names[key]: count for key, count in changes.counts.items()}
+    parts = {**(definitions.parts_for(code) if code else {}), "changes": counts}
+    while True:
+        pieces: list[Piece] = []
+        file = None if large is None else Pieces(pieces)
+        on_buffer = file.on_buffer if file and has_array else None
+        pickler = pickling.ByName(5 if on_buffer else PROTOCOL, on_buffer, file)
+        pickler.references = modules.references
+        pickled = pickler.dumps(_with_parts(body, parts | {"module_values": modules.with_script}))
+        if not modules.join_script(pickler):
+            break
+    sent = modules.entries(pieces)
+    if not (pickler.needs_modules or sent or pieces):
+        return cb.Value(body=pickled)
+    value = cb.Value(named=pickled, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])
+    value.data_bytes = sum(len(piece.content) for piece in pieces)
+    if large is not None:
+        large += pieces
+    if len(pickled) <= MAX_TWICE and not pickling.executors_python and not pieces:
+        with using(pickling.met_code, None):
+            value.body = _with_code(_with_parts(body, parts), name)
     return value
+
+
+def _with_parts(body: Any, parts: Mapping[str, Any]) -> Any:
+    """Return what loads as a function, and gives a native executor the other parts of its version."""
+    if not (parts := {key: part for key, part in parts.items() if part}):
+        return body
+    whole = pickling.optional_function(unpickling.whole, operator.getitem)
+    return pickling.PickledCall(whole, {"function": body, **parts}, "function")
 
 
 def _pickles_of(names: Mapping[str, Any]) -> dict[str, bytes]:

@@ -5,14 +5,20 @@ would draw the same numbers from them, and there is a warning. The generators be
 `numpy.random.rand` are not sent: each process has its own.
 
 Ray's object references: only Ray can send them. Elsewhere, `ray.get` would wait for ever.
+
+`globals()` of a script and `__subclasses__()`: on an executor they have only what the code names.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
+from ray_sched.code.byte_code import codes_in, uses_of
+from ray_sched.code.captured import Captured
+from ray_sched.pickling import is_named, is_script, made_by
 from ray_sched.runtime import program_warnings
 from ray_sched.runtime.remote_errors import PACKAGE_FOLDER
 from ray_sched.serialization.pickler import Pickler
@@ -38,18 +44,35 @@ def watch() -> None:
             reducers[kind] = reduce
 
 
-def warn(function: str) -> None:
-    """Warn if this thread has pickled a generator since `watch`, as a part of this function."""
-    if not _sent.generator:
-        return
-    frame, level = sys._getframe(), 1
-    while frame.f_code.co_filename.startswith(PACKAGE_FOLDER) and frame.f_back is not None:
-        frame, level = frame.f_back, level + 1
-    program_warnings.warn(
-        f"function {function!r} refers to a random number generator ({_sent.generator}), so each executor "
-        "draws the same numbers: create the generator in the function, from a seed that is an argument",
-        stacklevel=level,
-    )
+def warn(function: str, captured: Captured) -> None:
+    """Warn of such objects in a function that this thread has pickled since `watch`."""
+    for problem in _problems(captured):
+        frame, level = sys._getframe(), 1
+        while frame.f_code.co_filename.startswith(PACKAGE_FOLDER) and frame.f_back is not None:
+            frame, level = frame.f_back, level + 1
+        program_warnings.warn(f"function {function!r} {problem}", stacklevel=level)
+
+
+def _problems(captured: Captured) -> Iterator[str]:
+    if _sent.generator:
+        yield (
+            f"refers to a random number generator ({_sent.generator}), so each executor draws the same "
+            "numbers: create the generator in the function, from a seed that is an argument"
+        )
+    if any(
+        is_script(each.__globals__) and "globals" in uses_of(each.__code__).global_paths
+        for each in captured.functions
+        if each not in made_by
+    ):
+        yield "calls globals(), which has only the script's variables that it names: move it into a module"
+    if any("__subclasses__" in code.co_names for f in captured.functions for code in codes_in(f.__code__)):
+        for base in captured.classes:
+            subclasses: list[type] = type.__subclasses__(base)
+            for cls in subclasses:
+                is_imported_with_base = cls.__module__ == base.__module__ != "__main__"
+                if not captured.has(cls) and not is_imported_with_base and is_named(cls):
+                    yield f"calls __subclasses__(), which may lack {cls.__name__}: use a list of classes"
+                    return
 
 
 def _reduce_generator(generator: Any) -> Any:

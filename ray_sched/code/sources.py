@@ -46,7 +46,7 @@ MAX_ARCHIVES: Final = 100
 MANIFEST: Final = "manifest.json"
 """The name of the manifest in the archive. No module can have it, because a package is a folder."""
 IMPORT_FOLDERS: Final = "import-folders.json"
-"""The file with the result of `_import_folders`, if any. Executors up to 0.5 reject new manifest fields."""
+"""The file with the result of `_import_folders`, if any."""
 
 
 class Manifest(NamedTuple):

@@ -1,50 +1,60 @@
 """Sends the values that the program's modules, classes and functions have now.
 
 Executors import the program's modules from their source files. So what the program has set since, as in
-`settings.debug = True`, is sent with the function or the argument that uses it. Each variable is a name (see
-`Place`) and a pickle, or one of the marks below. `executor/code/module_variables.py` sets them.
+`settings.debug = True`, is sent with the function that uses it. Each variable is a name (see `Place`) and a
+pickle, or one of the marks below. `executor/code/module_variables.py` sets them.
+
+Variables that have an object in common are in one pickle. If the script has that object, too, or a variable
+has a definition of the script, that is the function's pickle.
 """
 
 from __future__ import annotations
 
+import enum
 import hashlib
+import operator
 import pickle
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Collection, Mapping
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
 
 from ray_sched import pickling
-from ray_sched.code.captured import CONSTANTS, Captured, Place, is_code, is_defined_at
-from ray_sched.code.changed_code import UNIT, warn_of_unpicklable, with_changed_code
-from ray_sched.code.contents import count_assignments
+from ray_sched.code.byte_code import codes_in
+from ray_sched.code.captured import CONSTANTS, Captured, Place, VariableKey, is_code, is_defined_at
+from ray_sched.code.changed_code import UNIT, warn_of_unpicklable
 from ray_sched.code.hashes import hash_of, hash_of_parts
 from ray_sched.code.large_variables import Piece, Pieces
-from ray_sched.serialization.values import PROTOCOL
+from ray_sched.runtime.placeholders import using
+from ray_sched.serialization.own_modules import is_own
 
 DEFINED: Final = b"."
-"""The value is what the source file defines. For code with caches, a hash of its variables follows."""
+"""The value is what the source file defines."""
 SAME_AS: Final = b"="
 """The value is the same object as that of the variable whose name follows."""
+GROUPED: Final = b"&"
+"""The value is in the entry of a `GROUP`. Its `stamp_of` follows."""
+WITH_SCRIPT: Final = b"+"
+"""The value is in the function's pickle."""
 MEMBERS: Final = b"#"
 """Precedes the names of the sent attributes of a class or function. Others keep their imported values."""
 NOT_SENT: Final = b"!"
 """The value cannot be sent. The name of its type follows, and its hash if it is only too large."""
+GROUP: Final = "&"
+"""Joins the names of variables that have an object in common. The entry is the pickle of their values."""
 CHECKSUM: Final = "?"
-"""A suffix of `Place.owner`: the entry has the definition's checksums, after a `MEMBERS` mark.
-
-Executors up to version 0.5 ignore such entries.
-"""
+"""A suffix of `Place.owner`: the entry has the definition's checksums, after a `MEMBERS` mark."""
 PARTS: Final = "!"
-"""A suffix of `Place.name`: the entry has `hash_of_parts` of an unsent value, after a `MEMBERS` mark.
-
-Executors up to version 0.6 ignore such entries.
-"""
+"""A suffix of `Place.name`: the entry has `hash_of_parts` of an unsent value, after a `MEMBERS` mark."""
+OF_SCRIPT: Final = "~"
+"""A suffix of `Place.name`: only the script's code names this variable. The entry is a `MEMBERS` mark."""
 
 MAX_BYTES: Final = 100_000_000
 MAX_PIECE_BYTES: Final = 2_000_000_000
 """The limit for the large arrays of a variable. Above it, executors rely on their own import."""
 
+Memo = Mapping[int, tuple[int, Any]]
 set_on_executor: Callable[[Mapping[str, bytes]], None] | None = None
-"""Sets the variables that come with an argument. It is None unless this process is an executor."""
+"""Does the work of `_set`. It is None unless this process is an executor."""
 
 
 def is_too_large(sent: bytes) -> bool:
@@ -52,89 +62,171 @@ def is_too_large(sent: bytes) -> bool:
     return sent[:1] == NOT_SENT and b" " in sent
 
 
-def _homes(captured: Captured) -> dict[int, Place]:
-    """Map the id of each mutable object to one variable that holds it, so that aliases stay one object."""
-    places = sorted(captured.variables, key=lambda place: (bool(place.owner), place), reverse=True)
-    return {
-        id(value): place
-        for place in places
-        if type(value := captured.variables[place]) not in CONSTANTS
-        and not is_code(value)
-        and place.name not in UNIT
-        and not is_defined_at(place, value)
-        and not pickling.installed_variable(value)
-    }
+def stamp_of(sent: bytes) -> bytes:
+    """Return what identifies a variable's value, whether it is sent alone or in a group."""
+    return sent[1:] if sent[:1] == GROUPED else hashlib.sha256(sent).digest()[:16]
 
 
-def references_of(captured: Captured, sent: Mapping[str, bytes]) -> pickling.References:
-    """Return the objects that a function's pickle refers to by name, because they are sent as variables."""
-    return {
-        key: (place.module, place.name)
-        for key, place in _homes(captured).items()
-        if not place.owner and sent[str(place)][:1] != NOT_SENT
-    }
+def has_identity(value: Any) -> bool:
+    """Return whether code could tell an object from its copy. For a date or a path, it would not try."""
+    kind: Any = type(value)
+    is_value = kind.__hash__ not in (None, object.__hash__) and not is_own(str(kind.__module__))
+    return not is_value and not issubclass(kind, enum.Enum) and not is_code(value)
 
 
-def pickle_variables(
-    captured: Captured, large: list[Piece] | None = None, max_bytes: int = MAX_BYTES
-) -> dict[str, bytes]:
-    """Return the variables by name. Large pieces of their pickles are added to `large`, if that is given."""
-    homes, assignments = _homes(captured), count_assignments(captured)
-    sent: dict[Place, bytes] = {}
-    members: dict[Place, list[str]] = {owner: [] for owner in sorted(captured.owners)}
-    for place in sorted(captured.variables):
-        value = captured.variables[place]
-        if place.owner:
-            members[place._replace(name="")].append(place.name)
-        if (home := homes.get(id(value), place)) != place:
-            sent[place] = SAME_AS + str(home).encode()
-        elif is_defined_at(place, value):
-            sent[place] = DEFINED
-        else:
-            sent[place] = _pickled(value, large, max_bytes, assignments.get(captured.key_of(place), 0))
-    unpicklable = [place for place, each in sent.items() if each[:1] == NOT_SENT and not is_too_large(each)]
-    warned = warn_of_unpicklable({place: captured.variables[place] for place in unpicklable})
-    for place in unpicklable:
-        if place.module not in warned and (parts := hash_of_parts(captured.variables[place])):
-            sent[place._replace(name=place.name + PARTS)] = MEMBERS + parts.encode()
-    for cached in captured.cached:
-        owner, _, name = getattr(cached, "__qualname__", "").rpartition(".")
-        where = Place(cached.__module__, owner, name)
-        if pickling.home_of(cached) and sent.get(where, DEFINED)[:1] == DEFINED:
-            used = sorted(with_changed_code(Captured(cached)).variables.keys() & sent.keys())
-            pickles = [sent[homes.get(id(captured.variables.get(place)), place)] for place in used]
-            values = b"".join(each for each in pickles if each[:1] != DEFINED)
-            sent[where] = DEFINED + hashlib.sha256(values).digest()[:8]
-    sent.update({owner: MEMBERS + ",".join(names).encode() for owner, names in members.items()})
-    for place, checksums in sorted(captured.checksums.items()):
-        sent[place._replace(owner=place.owner + CHECKSUM)] = MEMBERS + ",".join(sorted(checksums)).encode()
-    return {str(place): value for place, value in sent.items()}
+def _overlap(one: Memo, other: Memo) -> bool:
+    return any(has_identity(one[key][1]) for key in one.keys() & other.keys())
 
 
-def _pickled(value: Any, large: list[Piece] | None, max_bytes: int, assignments: int) -> bytes:
-    own: list[Piece] = []
+class _Pickled(NamedTuple):
+    sent: bytes
+    large: Collection[Piece] = ()
+    memo: Memo = MappingProxyType({})
+    has_script: bool = False
+    """Whether it contains a definition of the script."""
+
+
+def _pickled(value: Any, count: int, *, may_split: bool) -> _Pickled:
+    large: list[Piece] = []
+    met: list[Any] = []
     not_sent = NOT_SENT + type(value).__name__.encode()
     try:
-        file = None if large is None else Pieces(own)
-        on_buffer = file.on_buffer if file else None
+        file = Pieces(large) if may_split else None
+        pickler = pickling.ByName(5, file.on_buffer if file else None, file)
         sent = pickling.installed_variable(value) or value
-        body = pickling.ByName(5, on_buffer, file).dumps(sent)
-        if len(body) > max_bytes or sum(len(piece.content) for piece in own) > MAX_PIECE_BYTES:
-            return not_sent + b" " + hash_of(value).encode()
+        with using(pickling.met_code, met):
+            body = pickler.dumps(pickling.PickledCall(operator.getitem, (sent, count), 0) if count else sent)
+        if len(body) > MAX_BYTES or sum(len(piece.content) for piece in large) > MAX_PIECE_BYTES:
+            return _Pickled(not_sent + b" " + hash_of(value).encode())
     except Exception:  # for example, a lock
-        return not_sent
-    if large is not None:
-        large += own
-    return pickling.with_number(assignments, body)
+        return _Pickled(not_sent)
+    has_script = any(getattr(each, "__module__", "") in ("__main__", None) for each in met)
+    return _Pickled(body, large, {} if type(value) in CONSTANTS else pickler.memo.copy(), has_script)
 
 
-def prefix_for(sent: Mapping[str, bytes]) -> bytes:
-    """Return bytes to put before the pickle of an argument, so that loading it sets these variables."""
-    argument = pickling.bytes_opcode(pickle.dumps(sent, PROTOCOL))
-    return pickling.function_opcodes(_set, len) + argument + pickle.TUPLE1 + pickle.REDUCE + pickle.POP
+class ModuleValues:
+    """The variables of modules that one version uses. `counts` are their `ChangeCounts`."""
+
+    def __init__(self, captured: Captured, counts: Mapping[VariableKey, int], *, may_split: bool) -> None:
+        self._captured = captured
+        self._may_split = may_split
+        values = captured.variables
+        self._homes = {
+            id(value): place
+            for place in sorted(values, key=lambda place: (bool(place.owner), place), reverse=True)
+            if type(value := values[place]) not in CONSTANTS
+            and not is_code(value)
+            and place.name not in UNIT
+            and not is_defined_at(place, value)
+            and not pickling.installed_variable(value)
+        }
+        """For the id of each mutable object, one variable that holds it."""
+        self._pickles: dict[Place, _Pickled] = {}
+        for place in sorted(values):
+            if (home := self._homes.get(id(values[place]), place)) != place:
+                self._pickles[place] = _Pickled(SAME_AS + str(home).encode())
+            elif is_defined_at(place, values[place]):
+                self._pickles[place] = _Pickled(DEFINED)
+            else:
+                count = counts.get(captured.key_of(place), 0)
+                self._pickles[place] = _pickled(values[place], count, may_split=may_split)
+        self._groups: list[tuple[list[Place], dict[int, Any]]] = []
+        """The variables that have objects in common, and all their objects."""
+        for place, each in self._pickles.items():
+            if each.memo:
+                self._add_to_groups(place, each.memo)
+        self._with_script = {
+            place
+            for places, _ in self._groups
+            if any(self._pickles[each].has_script for each in places)
+            for place in places
+        }
+
+    def _add_to_groups(self, place: Place, memo: Memo) -> None:
+        places, objects = [place], {**memo}
+        for other in [each for each in self._groups if _overlap(memo, each[1])]:
+            self._groups = [each for each in self._groups if each is not other]
+            places += other[0]
+            objects.update(other[1])
+        self._groups.append((sorted(places), objects))
+
+    @property
+    def with_script(self) -> dict[str, Any]:
+        """The values that belong into the function's pickle."""
+        return {str(place): self._captured.variables[place] for place in sorted(self._with_script)}
+
+    @property
+    def references(self) -> pickling.References:
+        """The objects that the function's pickle refers to by name, because they are sent as variables."""
+        return {
+            key: (place.module, place.name)
+            for key, place in self._homes.items()
+            if not place.owner
+            and place not in self._with_script
+            and self._pickles[place].sent[:1] != NOT_SENT
+        }
+
+    def join_script(self, pickler: pickle.Pickler) -> bool:
+        """Move the variables whose objects a pickler has met to `with_script`. Return whether any are new."""
+        before, memo = len(self._with_script), pickler.memo.copy() if self._groups else {}  # type: ignore[attr-defined]
+        self._with_script.update(*[places for places, objects in self._groups if _overlap(memo, objects)])
+        return len(self._with_script) > before
+
+    def entries(self, large: list[Piece]) -> dict[str, bytes]:
+        """Return the variables by name. Large pieces of their pickles are added to `large`."""
+        captured, pickles = self._captured, {**self._pickles}
+        groups = {}
+        for places, _ in self._groups:
+            if places[0] in self._with_script:
+                pickles.update(dict.fromkeys(places, _Pickled(WITH_SCRIPT)))
+            elif len(places) > 1:
+                group = _pickled([captured.variables[each] for each in places], 0, may_split=self._may_split)
+                if group.sent[:1] == NOT_SENT:
+                    raise ValueError(
+                        f"{', '.join(map(str, places))} share an object, and are too large together"
+                    )
+                groups[GROUP.join(map(str, places))] = group.sent
+                large += group.large
+                pickles.update({each: _Pickled(GROUPED + stamp_of(pickles[each].sent)) for each in places})
+        large += [piece for each in pickles.values() for piece in each.large]
+        sent = {place: each.sent for place, each in pickles.items()}
+        unpicklable = [
+            place for place, each in sent.items() if each[:1] == NOT_SENT and not is_too_large(each)
+        ]
+        warned = warn_of_unpicklable({place: captured.variables[place] for place in unpicklable})
+        for place in unpicklable:
+            if place.module not in warned and (parts := hash_of_parts(captured.variables[place])):
+                sent[place._replace(name=place.name + PARTS)] = MEMBERS + parts.encode()
+        sent.update({place._replace(name=place.name + OF_SCRIPT): MEMBERS for place in self._of_script()})
+        members: dict[Place, list[str]] = {owner: [] for owner in sorted(captured.owners)}
+        for place in pickles:
+            if place.owner:
+                members[place._replace(name="")].append(place.name)
+        sent.update({owner: MEMBERS + ",".join(names).encode() for owner, names in members.items()})
+        for place, checksums in sorted(captured.checksums.items()):
+            sent[place._replace(owner=place.owner + CHECKSUM)] = (
+                MEMBERS + ",".join(sorted(checksums)).encode()
+            )
+        return {str(place): value for place, value in sent.items()} | groups
+
+    def _of_script(self) -> list[Place]:
+        """Return the small variables that the script's code names, and that no module's code does."""
+        captured, in_script, in_modules = self._captured, set[str](), set[str]()
+        for function in captured.functions if captured.variables else ():
+            names = in_script if pickling.is_script(function.__globals__) else in_modules
+            names.update(*[code.co_names for code in codes_in(function.__code__)])
+        small = {*map(id, captured.small)}
+        held = {id(value) for name, value in captured.values if name.startswith("__main__:")} & small
+        return [
+            place
+            for place, value in sorted(captured.variables.items(), key=operator.itemgetter(0))
+            if (type(value) in CONSTANTS or id(value) in small)
+            and (place.name in in_script or id(value) in held)
+            and place.name not in in_modules
+        ]
 
 
 def _set(pickled: bytes) -> None:
-    """Set the variables of an argument. Pickles refer to this function by its name."""
+    """Set the variables of an argument. The stored jobs of version 0.7 and earlier refer to this function."""
     if set_on_executor is not None:
         set_on_executor(pickle.loads(pickled))

@@ -21,7 +21,7 @@ from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.code.release import LoadedRelease
-from ray_sched.executor.code.script_module import RunningScript
+from ray_sched.executor.code.script_module import replace_main
 from ray_sched.executor.code.stored_code import StoredCode
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.program_notices import ProgramNotices
@@ -182,7 +182,7 @@ class Components(ExecutorBase):
             self.programs.check_switch = self.occupancy.check_switch
             self.programs.check_variables = self.occupancy.check_variables
             self.notices.install()
-            RunningScript(self.functions.script_of, self.occupancy.has_one_call).install()
+            replace_main()
         self.missing_keys = MissingKeys(self, self.post)
         self.argument_reader = ArgumentReader(
             self, self.objects, self.cache, self.blobs, self.functions, self.missing_keys

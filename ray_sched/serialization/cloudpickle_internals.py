@@ -9,7 +9,6 @@ of joblib do.
 
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar
 from itertools import repeat
 from types import ModuleType
@@ -29,10 +28,11 @@ SET_CLASS_STATE: Final = "_class_setstate"
 SET_FUNCTION_STATE: Final = "_function_setstate"
 BUILTIN_TYPE: Final = "_builtin_type"
 _DECIDE: Final = "_is_registered_pickle_by_value"
+_TRACK: Final = "_get_or_create_tracker_id"
 
 _namespace: Final = vars(sys.modules[MODULE])
-_needed = {MAKE_CLASS, MAKE_ENUM, MAKE_FUNCTION, SET_CLASS_STATE, SET_FUNCTION_STATE, BUILTIN_TYPE, _DECIDE}
-if not _needed.issubset(_namespace):
+_needed = {MAKE_CLASS, MAKE_ENUM, MAKE_FUNCTION, SET_CLASS_STATE, SET_FUNCTION_STATE, BUILTIN_TYPE}
+if not _namespace.keys() >= {*_needed, _DECIDE, _TRACK}:
     raise ImportError(
         f"ray_sched does not support cloudpickle {cloudpickle.__version__}: pip install 'cloudpickle==3.1.*'"
     )
@@ -76,19 +76,9 @@ def use_in_executor() -> None:
     _apply_last_decider()
 
 
-def switch_class(cls: type, is_wanted: Callable[[type], bool]) -> None:
-    """Choose the class object that later pickles of `cls` load as.
-
-    cloudpickle loads all pickles of a class as the same object. After this call, it uses an earlier copy for
-    which `is_wanted` is true, or else creates a new copy. If cloudpickle does not track `cls`, nothing
-    changes.
-    """
-    with suppress(KeyError), _namespace["_DYNAMIC_CLASS_TRACKER_LOCK"]:
-        ids = _namespace["_DYNAMIC_CLASS_TRACKER_BY_CLASS"]
-        classes = _namespace["_DYNAMIC_CLASS_TRACKER_BY_ID"]
-        class_id = ids[cls]
-        del classes[class_id]
-        classes.update((each, copy) for copy, each in ids.items() if each == class_id and is_wanted(copy))
+def tracked_id(cls: type) -> str:
+    """Return the random id that cloudpickle puts into all pickles of a class."""
+    return str(_namespace[_TRACK](cls))
 
 
 def _is_by_value(module: ModuleType) -> bool:

@@ -94,7 +94,7 @@ def test_a_function_of_another_python_comes_but_does_not_run(monkeypatch: pytest
 
     number = 3
     stored = dumps([Local(), lambda x: x + number])
-    pickling.sent_classes.remove(Local)  # as if an executor had defined it
+    del pickling.sent_classes[pickling.identity_of(Local)]  # as if an executor had defined it
     monkeypatch.setattr(pickling, "executors_python", "3.99")
     local, function = loads(stored)
     assert local.number == 4

@@ -19,12 +19,14 @@ from typing import Any
 from ray_sched.client.functions import plain
 from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
-from ray_sched.code import sources
+from ray_sched.code import definitions, sources
 from ray_sched.code.surroundings import SentEnvironment
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import LoadedPrograms
+from ray_sched.pickling import met_code
 from ray_sched.runtime import nesting, program_warnings
 from ray_sched.runtime.placeholders import using
+from ray_sched.serialization import unpickling
 from ray_sched.serialization.arrays import in_arguments
 from ray_sched.serialization.values import dumps, loads
 
@@ -43,10 +45,13 @@ _latest = LatestFunctions(lambda function, captured: Registration(_session, func
 
 def call(function: Any, *args: Any) -> Any:
     """Return a function's result from the executor whose pipes this program has inherited."""
-    name = _latest.of(function).register()
+    registration = _latest.of(function)
+    name = registration.register()
     requests, replies = _pipes()
-    with using(in_arguments, True):
+    with using(in_arguments, True), using(definitions.may_name, True), using(met_code, met := []):
         arguments = [dumps(argument, by_name=True) for argument in args]
+    if target := registration.target_for(definitions.needed_for(met), may_send_body=False):
+        name = target.name
     pickle.dump((name, _bodies[name], sources.current().archive, arguments), requests)
     requests.flush()
     error, result, warnings = pickle.load(replies)
@@ -78,7 +83,9 @@ def _serve(folder: Path) -> None:
     while sys.stdin.buffer.peek(1):  # type: ignore[attr-defined]
         name, body, archive, arguments = pickle.load(sys.stdin.buffer)
         try:
-            reply = "", dumps(functions.get(name, 0, body)(None, *map(loads, arguments)), by_name=True)
+            function = functions.get(name, 0, body)
+            unpickling.running = functools.partial(functions.version_of, name)
+            reply = "", dumps(function(None, *map(loads, arguments)), by_name=True)
         except Exception:
             reply = traceback.format_exc(), b""
         sys.stderr.writelines(f"{text}\n" for text in warned)

@@ -34,6 +34,7 @@ def late():
     import settings as other
     return scale, other.offset
 """,
+    "holders.py": "first = [[]]\nsecond, third = [*first], [*first]",
     "loading.py": "import functools\n@functools.cache\ndef load(): return open('data.txt').read()",
     "views.py": "from framework.conf import settings\ndef secret(): return settings.secret",
 }
@@ -68,6 +69,13 @@ for way in ways:
 PROGRAMS = {
     "every way to a variable": WAYS,
     "two functions use one module": "settings.scale, settings.offset = 10, 5\nsame(steps.outer, 2)",
+    "an object that two variables contain, until one gets an equal one": """
+import holders
+one, other = lambda: holders.first[0] is holders.second[0], lambda: holders.first[0] is holders.third[0]
+for change in "pass", "holders.second[0] = []", "holders.first = [[]]", "holders.third = holders.first":
+    exec(change)
+    same(one), same(other), same(lambda: (one(), other())), same(one)
+""",
     "a cached function": """
 for settings.scale in (10, 20):
     assert call(settings.cached, 2) == 2 * settings.scale
@@ -346,11 +354,11 @@ def test_a_script_may_import_itself(machine: Machine) -> None:
 
 def test_a_value_that_cannot_be_sent_gives_a_warning(machine: Machine) -> None:
     source = """
+from ray_sched.code import variables
+variables.MAX_BYTES = 1000
 same(apply, settings.first)
 settings.connection, settings.table = settings.lock, b"1" * 100_000
-call(settings.connected), call(apply, settings.first)
-same(settings.first)
-same(lambda function: (settings.table[0], function()), settings.first)
+call(settings.connected), call(apply, settings.first), call(settings.first)
 """
     for _ in range(3):  # Python shows a warning once in a process, but each program needs it
         warnings = machine.run(START + source)
@@ -361,15 +369,14 @@ same(lambda function: (settings.table[0], function()), settings.first)
 def test_slow_checks_of_an_arguments_variable_give_one_hint(machine: Machine) -> None:
     source = """
 import logging.handlers
-from ray_sched.code import captured, definitions
-captured.CHECKS_BEFORE_HINT, settings.table = 2, bytearray(1_000_000)
+from ray_sched.code import captured
+captured.CHECKS_BEFORE_HINT, settings.table = 2, bytearray(900_000)
 captured.log.addHandler(hints := logging.handlers.BufferingHandler(10))
 for _ in range(4):
-    definitions.expire_hashes()
-    call(apply, settings.first)
+    same(apply, settings.first)
 assert [hint.args for hint in hints.buffer] == [("the variable 'table'",)]
 """
-    assert machine.run(START + source).count("settings:table is too large") == 1
+    assert machine.run(START + source) == ""
 
 
 def test_random_edits_give_the_programs_result_or_a_warning(machine: Machine) -> None:

@@ -194,7 +194,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 programs = LoadedPrograms(pathlib.Path("programs"), bytes)
 ours = programs.of(cb.Value(sources=sources.pack(sources.Manifest("", {}, [], ""), {}).archive))
 for program in (None, ours, None, ours):
-    programs.enter(program, {})
+    programs.enter(program)
     print(to_value(tables.Table()).body == pickle.dumps(tables.Table(), 4))
 """
     printed = subprocess.check_output(

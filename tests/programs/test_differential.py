@@ -117,3 +117,15 @@ def test_random_definitions_give_the_local_results(program: Program) -> None:
         steps = 100 if seeds else 40
         print(shown := program.run("-B", "main.py", str(seed), str(steps)), end="")
         assert shown == f"0 of {steps} steps warned\n"
+
+
+def test_random_programs_give_the_results_of_a_forked_pool(program: Program) -> None:
+    """For 5,000 steps: PROGRAM_SEEDS=50 pytest -s --timeout 0 -k random_programs."""
+    program.copy(SCRIPTS / "differential/random_programs.py")
+    seeds = os.environ.get("PROGRAM_SEEDS")
+    for seed in range(int(seeds or 2)):
+        steps = 100 if seeds else 20
+        with program.start("-B", "main.py", str(seed), str(steps)) as process:
+            shown, details = process.communicate()
+        print(shown, end="")
+        assert shown == f"{steps} right, 0 wrong, 0 warned, 0 failed\n", details

@@ -240,7 +240,10 @@ def start():
 
 
 @pytest.mark.slow
-def test_cells_work_like_a_module(kernel: Kernel) -> None:
-    kernel.write("tuning.py", (SCRIPTS / "tuning.py").read_text())
-    for cell in (SCRIPTS / "like_a_module.py").read_text().split("# %% ")[1:]:
+@pytest.mark.parametrize("script", ["like_a_module.py", "whole_code.py", "rebuilt.py"])
+def test_cells_work_like_a_module(kernel: Kernel, script: str) -> None:
+    for name in "tuning.py", "plugins.py":
+        if not (kernel.folder / name).exists():
+            kernel.write(name, (SCRIPTS / name).read_text())
+    for cell in (SCRIPTS / script).read_text().split("# %% ")[1:]:
         kernel.run(f"# {cell}")

@@ -16,13 +16,10 @@ for cell in open("cells.py").read().split("# %% ")[1:]:
 """
 
 
-@pytest.mark.slow
-def test_a_script_works_like_a_module(program: Program) -> None:
-    program.write(
-        {
-            "main.py": RUN_CELLS,
-            "cells.py": (SCRIPTS / "like_a_module.py").read_text(),
-            "tuning.py": (SCRIPTS / "tuning.py").read_text(),
-        }
-    )
+@pytest.mark.parametrize(
+    "script", [pytest.param("like_a_module.py", marks=pytest.mark.slow), "whole_code.py", "rebuilt.py"]
+)
+def test_the_cells_of_a_script(program: Program, script: str) -> None:
+    modules = {name: (SCRIPTS / name).read_text() for name in ("tuning.py", "plugins.py")}
+    program.write({"main.py": RUN_CELLS, "cells.py": (SCRIPTS / script).read_text(), **modules})
     assert (failures := program.run()) == "", failures

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ray_sched.client.calls.pending_block import BlockMaker
 from ray_sched.client.values.item_packer import ItemPacker
 from ray_sched.serialization.item_pickler import ItemPickler
 from ray_sched.serialization.values import from_value
@@ -51,6 +52,7 @@ Row = collections.namedtuple("Row", "content")
 
 
 def test_bytes_in_an_item_may_look_like_the_use_of_a_definition():
-    packer = ItemPacker(pytest.fail, lambda value: None, is_passive=True)
+    blocks = BlockMaker(pytest.fail, pytest.fail, pytest.fail, lambda code: True)
+    packer = ItemPacker(blocks, lambda value: None, is_passive=True)
     for item in Row(b""), Row(pickle.BINGET + b"\0"):
         assert from_value(cb.Arguments.FromString(packer.pack([item])).values[0]) == item

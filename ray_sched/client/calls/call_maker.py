@@ -7,7 +7,7 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from ray_sched.client.calls.headers import Headers
-from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
+from ray_sched.client.calls.pending_block import BlockMaker, BlockVersions, CallTarget, PendingBlock
 from ray_sched.client.calls.pending_call import Mode, PendingCall
 from ray_sched.client.calls.renewal import Register
 from ray_sched.client.calls.submitter import ClientSide, Submitter
@@ -26,10 +26,12 @@ from ray_sched.client.streams import Items
 from ray_sched.client.values.argument_files import call_type
 from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given
 from ray_sched.client.values.item_packer import MAX_ITEM_BYTES
+from ray_sched.code.definitions import ReachedCode, may_name
 from ray_sched.core.calls.option_rules import may_share_block
 from ray_sched.core.calls.programs import detached
 from ray_sched.core.values.references import may_refer
 from ray_sched.runtime import nesting, spans
+from ray_sched.runtime.placeholders import using
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -65,36 +67,48 @@ class CallMaker:
         function: bytes = b"",
         in_position: Sequence[str] = (),
         enqueues: bool = False,
+        target_for: Callable[[ReachedCode], CallTarget | None] | None = None,
     ) -> Future[Any]:
         """Call a function, whose body may be in `function`. For `register` and `items` see `PendingCall`, for
-        `in_position` see `build_arguments`, and for `enqueues` see `_enqueue`.
+        `in_position` see `build_arguments`, and for `enqueues` see `_enqueue`. `target_for` returns another
+        version of the function if the code in the arguments needs one.
 
         Raises BadMessageError, NotRunningError.
         """
         future = self._future(_function_named(name), response_key, options)
-        header = self._headers.of(name, False, options, consistency, function)
-        call = PendingCall(future, header, b"", timeout_s, register)
-        if response_key:
-            future.has_own_result = self._sends_own_result(consistency)
-            call.change_header(result_key=response_key, takes_own_result=future.has_own_result)
         if keywords and len(in_position) < len(keywords):
             self._peer.require(Feature.KEYWORDS, future.what)
         # An idempotency key needs the hashes of the arguments, and so a message object.
         given: bytes | Given | None = (
             None if keywords or options.key else small_arguments(args, allows_list=True)
         )
+        needs = None
         if given is None:
-            call.dependencies = ArgumentDependencies()
+            needs = ArgumentDependencies()
             shares = self._files.may_use_files(options, bool(future.key))
-            given = build_arguments(future.what, name, args, keywords, call.dependencies, shares, in_position)
-            future.code = call.dependencies.code
+            with using(may_name, target_for is not None and self.may_name_code(options)):
+                given = build_arguments(future.what, name, args, keywords, needs, shares, in_position)
+            future.code = needs.code
+            if needs.needed and target_for is not None and (target := target_for(needs.needed)):
+                name, function, register = target
+        header = self._headers.of(name, False, options, consistency, function)
+        call = PendingCall(future, header, b"", timeout_s, register)
+        if response_key:
+            future.has_own_result = self._sends_own_result(consistency)
+            call.change_header(result_key=response_key, takes_own_result=future.has_own_result)
+        if needs is not None:
+            call.dependencies = needs
         if enqueues:
             return self._enqueue(call, given, options)
         return self._submitter.submit(call, given, options, items)
 
+    def may_name_code(self, options: Options) -> bool:
+        """Return whether only native executors read a call's arguments. Any program may read a job's."""
+        return self._peer.splits_code and not options.detached and options.key is None
+
     def block_maker(
         self, name: str, chunk_size: int, *, options: Options, consistency: str, timeout_s: float,
-        register: Register | None, function: bytes,
+        register: Register | None, function: bytes, versions: BlockVersions | None,
     ) -> BlockMaker | None:  # fmt: skip
         """Return a `BlockMaker` for a map; None if each item has to be a call of its own."""
         if (
@@ -107,30 +121,52 @@ class CallMaker:
         # Any thread may send a block. So what depends on the caller's thread is read now.
         what = _function_named(name)
         prefix = self._prefix(options)
-        of_call = self._headers.of(name, False, options, consistency, function)
-        header = of_call + pb.CallHeader(chunk_size=chunk_size).SerializeToString()
+        of_block = pb.CallHeader(chunk_size=chunk_size).SerializeToString()
+        first = CallTarget(name, function, register)
+        latest = first, self._headers.of(name, False, options, consistency, function) + of_block
+        names_code = versions is not None and self.may_name_code(options)
         context = self._submitter.context()
 
         def new_future(id: str) -> Future[Any]:
             return Future(what, id, None, *self._links)
 
+        def target_for(code: ReachedCode) -> CallTarget:
+            nonlocal latest
+            if versions is None or not code:
+                return latest[0]
+            if (target := versions.target_for(code)) is versions.latest and target is not latest[0]:
+                latest = (
+                    target,
+                    self._headers.of(target.name, False, options, consistency, target.body) + of_block,
+                )
+            return target
+
         def pack(item: Sequence[Any]) -> bytes | Callable[[], Future[Any]]:
             if small := small_arguments(item):
                 return small
             needs = ArgumentDependencies()
-            given = build_arguments(what, name, item, None, needs, self._files.may_use_files(options, False))
-            if not (needs.futures or needs.files) and given.ByteSize() <= MAX_ITEM_BYTES:
+            with using(may_name, names_code):
+                given = build_arguments(
+                    what, name, item, None, needs, self._files.may_use_files(options, False)
+                )
+            target = target_for(needs.needed)
+            if (
+                target is latest[0]
+                and not (needs.futures or needs.files)
+                and given.ByteSize() <= MAX_ITEM_BYTES
+            ):
                 arguments = given.SerializeToString()
                 if not may_refer(arguments):
                     return arguments
             future = new_future(f"{prefix}-{next(self._numbers)}")
-            alone = self._headers.of(name, False, options, consistency, function)
-            call = PendingCall(future, alone, b"", timeout_s, register)
+            alone = self._headers.of(target.name, False, options, consistency, target.body)
+            call = PendingCall(future, alone, b"", timeout_s, target.register)
             call.dependencies = needs
             return partial(self._submitter.submit, call, given, options)
 
         def send(items: list[bytes]) -> PendingCall:
             future = new_future(f"{prefix}-{next(self._numbers)}")
+            (_, _, register), header = latest
             if len(items) == 1:
                 call = PendingCall(future, header, items[0], timeout_s, register)
             else:
@@ -138,7 +174,10 @@ class CallMaker:
             self._submitter.submit_block(call, options, context)
             return call
 
-        return BlockMaker(pack, send, self._submitter.channel.connection.call_later)
+        def include(code: ReachedCode) -> bool:
+            return names_code and target_for(code) is latest[0]
+
+        return BlockMaker(pack, send, self._submitter.channel.connection.call_later, include)
 
     def call_dag(
         self,
@@ -153,8 +192,12 @@ class CallMaker:
         timeout_s: float,
         register: Register | None = None,
         enqueues: bool = False,
+        check_code: Callable[[ReachedCode], None] = lambda code: None,
     ) -> Future[Any]:
-        """Call a DAG. For `register` and `enqueues` see `call_function`, which raises the same."""
+        """Call a DAG. For `register` and `enqueues` see `call_function`, which raises the same.
+
+        `check_code` gets the code in the arguments, and may raise an error to prevent the call.
+        """
         future = self._future(_dag_named(check_name("a DAG", name)), output_key, options)
         header = self._headers.of(name, True, options, consistency, b"")
         call = PendingCall(future, header, b"", timeout_s, register)
@@ -173,6 +216,7 @@ class CallMaker:
             )  # fmt: skip
         shares = continuation is None and self._files.may_use_files(options, bool(future.key))
         given = build_dag_call(name, args, call.dependencies, continuation, following, shares)
+        check_code(call.dependencies.code)
         call.dependencies.functions = [*args]
         future.code = call.dependencies.code
         return submit(call, given, options)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.calls.renewal import Register
@@ -154,6 +154,24 @@ class PendingBlock(PendingCall):
         self._wake()
 
 
+class CallTarget(NamedTuple):
+    """The version of a function that a call runs: see `code/definitions.py`."""
+
+    name: str
+    body: bytes
+    """The function, if it is sent with the call."""
+    register: Register | None
+
+
+class BlockVersions(Protocol):
+    """The versions of a map's function."""
+
+    latest: CallTarget
+    """It has the code of all items that are in blocks."""
+
+    def target_for(self, code: frozenset[Any]) -> CallTarget: ...
+
+
 class BlockMaker(NamedTuple):
     """Makes the calls of one map."""
 
@@ -165,6 +183,8 @@ class BlockMaker(NamedTuple):
     send: Callable[[list[bytes]], PendingCall]
     """Sends items as a block, or one item as a call. Any thread may use it. Raises NotRunningError."""
     call_later: Callable[[float, Callable[[], None]], None]
+    include: Callable[[frozenset[Any]], bool]
+    """Gives the next blocks a version with this code. Returns False if the item needs a call of its own."""
 
 
 def block_with(id: str, table: PendingCalls) -> tuple[PendingBlock, int] | None:

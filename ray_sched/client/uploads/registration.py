@@ -4,6 +4,8 @@
 - after an hour, because functions without a public name expire,
 - if the group was started anew, and does not know it any more.
 
+If the arguments of a call need further code, the call gets a version that has this code, too.
+
 A small function without a public name is sent in its first calls instead: many are called only once.
 """
 
@@ -22,19 +24,21 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, Final
 
+from ray_sched.client.calls.pending_block import CallTarget
 from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.uploads.fingerprints import fingerprint_of
 from ray_sched.code import sources
-from ray_sched.code.captured import CHECKS_BEFORE_HINT, Captured, is_code
-from ray_sched.code.contents import Contents
-from ray_sched.code.definitions import in_results
+from ray_sched.code.captured import Captured, is_code
+from ray_sched.code.contents import ChangeCounts, Contents
+from ray_sched.code.definitions import ReachedCode, WholeArgument, captured_with, in_results, missing_in
 from ray_sched.code.function_code import build_function, check_callable
 from ray_sched.code.large_variables import Piece
 from ray_sched.code.served import Served
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.runtime import nesting
+from ray_sched.runtime import nesting, program_warnings
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import BATCH_BYTES
 
@@ -43,58 +47,51 @@ log = logging.getLogger(__name__)
 Wrap = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 CALLS_WITH_BODY: Final = 10
+MAX_VERSIONS: Final = 32
 MAX_LATEST: Final = 1000
 MAX_LATEST_BYTES: Final = 1 << 28
 """The limit for the data that the kept functions refer to. The latest function is always kept."""
 
 
-class _CheckedContents:
-    """Detects changes in the objects of a remote function. Only its first calls check large ones."""
-
-    def __init__(self, captured: Captured) -> None:
-        self._captured = captured
-        self._small = Contents(captured.small)
-        self._large = Contents(captured.not_small) if captured.not_small else None
-        self._checks = 0
-
-    def is_same(self) -> bool:
-        if self._large is not None:
-            if not self._large.is_same():
-                return False
-            self._checks += 1
-            if self._checks >= CHECKS_BEFORE_HINT:
-                self._large = None
-                for each in self._captured.not_small:
-                    _warn_of_unchecked(self._captured.describe(each))
-        return self._small.is_same()
-
-
-@functools.cache
-def _warn_of_unchecked(what: str) -> None:
-    log.warning(
-        "A remote function refers to %s, which is too large to be checked before each call. From now on, its "
-        "calls miss a change in place: assign a new object instead.",
-        what,
-    )
+_large_checks: Final = Counter[str]()
 
 
 class Snapshot:
     """What a function refers to, and the program's source files, when the function is registered."""
 
     def __init__(
-        self, client: Session, function: Callable[..., Any], captured: Captured | None = None
+        self,
+        client: Session,
+        function: Any,
+        captured: Captured | None = None,
+        checked: Captured | None = None,
     ) -> None:
-        """`captured` is what the function refers to. A caller that passes it must check it for changes."""
+        """`captured` is what the function refers to. The caller checks `checked` for changes itself."""
+        captured = captured or Captured(function)
         self._version = client.environment.version
         self._program = self._version()
-        self._is_checked = captured is not None
-        self.captured = captured or Captured(function)
-        self._contents = None if captured or self.captured.is_constant else _CheckedContents(self.captured)
+        self._is_checked = checked is captured
+        self.captured = captured
+        self.changes = ChangeCounts(captured)
+        self.pickled_code: set[Any] = set()
+        """The `pickling.met_code` of the function."""
+        objects = [
+            each for each in (*captured.small, *captured.not_small) if not (checked and checked.has(each))
+        ]
+        self._contents = Contents(objects) if objects else None
+        self._large = [each for each in captured.large if not (checked and checked.has(each))]
 
     def is_current(self) -> bool:
-        if self._contents is not None and not self._contents.is_same():
-            return False
-        return (self._is_checked or self.captured.is_same()) and self._program == self._version()
+        if self._contents is not None:
+            self.captured.count_checks(_large_checks, self._large)
+            if not self._contents.is_same():
+                return False
+        is_same = (self._is_checked or self.captured.is_same()) and self.changes.is_same()
+        return is_same and self._program == self._version()
+
+    def missing(self, code: ReachedCode) -> ReachedCode:
+        """Return the code that the function's pickle lacks."""
+        return missing_in(self.captured, self.pickled_code, code)
 
     @functools.cached_property
     def fingerprint(self) -> str:
@@ -119,11 +116,14 @@ class Registration:
         kind: str = "",
         *,
         is_lasting: bool = False,
+        code: ReachedCode = frozenset(),
+        checked: Captured | None = None,
     ) -> None:
         """`wrap` makes the function that executors run. `kind` is the kind of executor for other programs.
 
-        For `captured` see `Snapshot`. With `is_lasting`, a private function needs nothing else that expires,
-        so the group can keep it after the program's end.
+        `captured` is what the function refers to, if the caller checks that for changes. With `is_lasting`, a
+        private function needs nothing else that expires, so the group can keep it after the program's end.
+        `code` is further code for the arguments. For `checked` see `Snapshot`.
         """
         check_callable(function, public_name or qualified_name(function))
         self._settings = function.settings if isinstance(function, Served) else NO_SETTINGS
@@ -136,6 +136,10 @@ class Registration:
         self._kind = kind
         self._is_lasting = is_lasting
         self._captured = captured
+        self._code = code
+        self._checked = checked
+        self._versions = BoundedDict[ReachedCode, Registration](MAX_VERSIONS)
+        """The versions with further code."""
         self.result_code: set[Any] = set()
         """The program's functions and classes that its results may contain."""
         self._name = ""
@@ -166,6 +170,47 @@ class Registration:
             self._calls_with_body -= 1
             self._client.register_program(self._message)
             return self._message.name, self._message.body
+
+    @property
+    def is_private(self) -> bool:
+        return self._public_name is None
+
+    @property
+    def snapshot(self) -> Snapshot:
+        """The state of the program at the latest `for_call` or `register`."""
+        assert self._snapshot is not None
+        return self._snapshot
+
+    def target_for(self, code: ReachedCode, *, may_send_body: bool) -> CallTarget | None:
+        """Return a version that has the code of some arguments; None if the latest one has it.
+
+        Call `for_call` or `register` first. Raises as they do.
+        """
+        if not (missing := self.snapshot.missing(code)):
+            return None
+        is_reusable = not any(type(each) is WholeArgument for each in missing)
+        with self._lock:
+            if (
+                self._settings.replicas and is_reusable
+            ):  # each version runs its `setup` on executors of its own
+                missing = missing.union(*self._versions)
+            if (version := self._versions.get(missing)) is None:
+                version = self.version_with(missing, checked=self.snapshot.captured)
+                if is_reusable:
+                    self._versions[missing] = version
+        return version.target(may_send_body=may_send_body)
+
+    def version_with(self, code: ReachedCode, checked: Captured | None = None) -> Registration:
+        """Return a new registration of the function, with further code. For `checked` see `Snapshot`."""
+        return Registration(
+            self._client, self.function, None, self._wrap, kind=self._kind, is_lasting=self._is_lasting,
+            code=code, checked=checked,
+        )  # fmt: skip
+
+    def target(self, *, may_send_body: bool) -> CallTarget:
+        """Return the present version. Raises as `register` does."""
+        name, body = self.for_call() if may_send_body else (self.register(), b"")
+        return CallTarget(name, body, self.register)
 
     def _is_due(self) -> bool:
         return not (
@@ -222,7 +267,9 @@ class Registration:
         return self._snapshot is not None and self._snapshot.is_current()
 
     def _build(self, title: str) -> cb.Function:
-        snapshot = Snapshot(self._client, self.function, self._captured)
+        captured = self._captured or captured_with(self.function, self._code)
+        snapshot = Snapshot(self._client, self.function, captured, self._captured or self._checked)
+        met: list[Any] = []
         is_private = self._public_name is None
         is_brief = is_private and not self._is_lasting
         may_split = is_brief and self._client.peer.splits_code
@@ -236,6 +283,9 @@ class Registration:
                 expires=is_brief,
                 large=large,
                 surroundings=self._client.environment.surroundings(),
+                code=self._code,
+                changes=snapshot.changes,
+                met=met,
             )
         finally:
             self._is_pickling, self._building = False, None
@@ -253,6 +303,8 @@ class Registration:
         if is_private:
             message.name = self._recursive_name or self._generated(title, hashlib.sha256(body).hexdigest())
         self._snapshot, self._captured = snapshot, None
+        snapshot.pickled_code.update(met)
+        self._versions.clear()
         self.result_code.update(in_results(snapshot.captured))
         return message
 
@@ -261,6 +313,37 @@ class Registration:
         if self._settings == NO_SETTINGS:
             return name
         return private_name(name, self._settings._replace(program=self._client.calls.program))
+
+
+class MapVersions:
+    """The versions of a map's function. Each has the code of all items so far, so they can share blocks."""
+
+    def __init__(self, registration: Registration, first: CallTarget, *, may_send_body: bool) -> None:
+        self.latest = first
+        self._registration = registration
+        self._snapshot = registration.snapshot
+        self._may_send_body = may_send_body
+        self._code: ReachedCode = frozenset()
+
+    def target_for(self, code: ReachedCode) -> CallTarget:
+        """Return the version for an item: `latest`, or one of its own. Raises as `Registration.register`."""
+        if (missing := self._snapshot.missing(code)) <= self._code:
+            return self.latest
+        if len(both := self._code | missing) > MAX_VERSIONS or any(type(e) is WholeArgument for e in missing):
+            return self._version_with(code)
+        self.latest, self._code = self._version_with(both), both
+        return self.latest
+
+    def _version_with(self, code: ReachedCode) -> CallTarget:
+        registration, captured = self._registration, self._snapshot.captured
+        is_same = registration.snapshot is self._snapshot and captured.is_same()
+        if is_same and ChangeCounts(captured).counts == self._snapshot.changes.counts:
+            return registration.target_for(code, may_send_body=self._may_send_body) or self.latest
+        program_warnings.warn(
+            f"the variables of {qualified_name(registration.function)} have changed during a map, and an "
+            "item has new functions or classes, so later items see the new values: pass the items as a list"
+        )
+        return registration.version_with(code).target(may_send_body=self._may_send_body)
 
 
 @functools.cache
@@ -285,7 +368,6 @@ class LatestFunctions:
         self._latest: OrderedDict[Any, tuple[Any, Captured, int]] = OrderedDict()
         """Each remote function, what it refers to, and how many bytes its data takes."""
         self._bytes = 0
-        self._large_checks = Counter[str]()
         self._lock = threading.Lock()
 
     def of(self, function: Any) -> Any:
@@ -297,10 +379,10 @@ class LatestFunctions:
             if found[1].is_constant:
                 return found[0]
             if found[1].data is not None and found[1].data.is_same():
-                found[1].count_checks(self._large_checks)
+                found[1].count_checks(_large_checks, found[1].large)
                 return found[0]
         captured = Captured(function)
-        captured.count_checks(self._large_checks)
+        captured.count_checks(_large_checks, captured.large)
         remote = self._make(function, captured)
         with self._lock:
             if (outdated := self._latest.pop(function, None)) is not None:

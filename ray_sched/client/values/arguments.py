@@ -51,6 +51,8 @@ class ArgumentDependencies:
     """The functions of a DAG that get arguments, in their order."""
     code: definitions.ReachedCode = frozenset()
     """The program's code in the arguments, which the result may contain, too."""
+    needed: definitions.ReachedCode = frozenset()
+    """The code that the version of the call's function must have."""
 
     def __init__(self) -> None:
         self.futures: dict[str, Future[Any]] = {}
@@ -132,9 +134,7 @@ def add_arguments(
         arrays.in_arguments.reset(files_token)
     if met:
         needs.code |= definitions.in_value(met)
-        of_inputs = frozenset().union(*[each for each in met if type(each) is frozenset])
-        if of_inputs and by_name:
-            arguments.definitions = definitions.for_inputs(of_inputs)
+        needs.needed |= definitions.needed_for(met)
 
 
 def _add_arguments(

@@ -3,8 +3,8 @@
 The bytes load as those of `arguments.py` do. An item that needs more, such as a future or a file, is left to
 that module.
 
-The common values of their pickles (see `serialization/item_pickler.py`) are the script's definitions, and the
-large objects that many items contain. Each item loads its own copy of such an object.
+The common values of their pickles (see `serialization/item_pickler.py`) include the large objects that many
+items contain. Each item loads its own copy of such an object.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from ray_sched import pickling
 from ray_sched.blobs import own_files
+from ray_sched.client.calls.pending_block import BlockMaker
 from ray_sched.client.shared_values import Shared
 from ray_sched.client.values.aliases import has_state
 from ray_sched.code import definitions
@@ -33,12 +34,9 @@ MAX_ITEM_BYTES: Final = 1 << 14
 """An item of a map with larger arguments is a call of its own."""
 COMMON_BYTES: Final = 1 << 12
 """The items of this size are searched for an object that they have in common."""
-UPLOAD_AFTER_BYTES: Final = 1 << 16
-"""Definitions are uploaded when the items have carried this much of them."""
 MAX_COMMON_BYTES: Final = 1 << 24
 """The items with a larger value share its file: see `blobs/own_files.py`."""
 MAX_UPLOADS: Final = 8
-MAX_CODE: Final = 50
 ITEMS_BEFORE_UPLOAD: Final = 8
 CANDIDATES: Final = 4
 _VALUES: Final = cb.Arguments.VALUES_FIELD_NUMBER
@@ -67,8 +65,8 @@ class _Repeated(NamedTuple):
 class _Pickler(ItemPickler):
     def __init__(self) -> None:
         super().__init__(MAX_COMMON_BYTES, keeps_files=True)
-        self.names = definitions.ArgumentNames()
-        self.set_common(definitions.definition_at, pickle.NONE)
+        self.code: list[Any] = []
+        """The program's code that the pickles have met. That of a common value is met only once."""
 
     def reduce_object(self, obj: Any) -> Any:
         if type(obj) is Shared:
@@ -76,23 +74,23 @@ class _Pickler(ItemPickler):
         return super().reduce_object(obj)
 
     def reduce_code(self, obj: Any) -> Any:
-        if self.names.is_definition(obj) and not definitions.has_defaults_by_value(obj):
-            return self.names.reduce(obj, self)
-        reduced = super().reduce_code(obj)
-        self.names.note(obj)
-        return reduced
+        with using(pickling.met_code, self.code):
+            if definitions.is_definition(obj) and not definitions.has_defaults_by_value(obj):
+                return definitions.reduce_to_name(obj, self)
+            return super().reduce_code(obj)
 
 
 class ItemPacker:
     """Serializes the items of one map. Use it in one thread at a time.
 
     Args:
-        pack_alone: Serializes an item in the usual way, or returns a function that makes its call.
+        blocks: Serializes the other items, and chooses the version of the function.
         is_passive: The program cannot modify an object between two items.
     """
 
-    def __init__(self, pack_alone: Callable[[Sequence[Any]], Any], share: Share, *, is_passive: bool) -> None:
-        self._pack_alone = pack_alone
+    def __init__(self, blocks: BlockMaker, share: Share, *, is_passive: bool) -> None:
+        self._pack_alone = blocks.pack
+        self._include = blocks.include
         self._share = share
         self._is_passive = is_passive
         self._compared_arrays: dict[int, Any] | None = {} if is_passive else None
@@ -106,15 +104,14 @@ class ItemPacker:
     def _reset(self) -> None:
         """Forget the common values."""
         self._pickler = _Pickler()
-        self._code_count = 0
-        """How many functions and classes the pickler had met when `_version` was chosen."""
-        self._version: definitions.Definitions | None = None
-        self._carried_bytes = 0
-        """How much of `_version` the items have carried; -1 after its upload."""
+        self._code: definitions.ReachedCode = frozenset()
+        """What the blocks' version has for the pickles."""
+        self._variables: Set[int] = frozenset()
+        """The ids of the mutable objects that this code has in global variables."""
         self._repeated: list[_Repeated] = []
 
     def pack(self, item: Sequence[Any]) -> Any:
-        """Return what `pack_alone` does."""
+        """Return what `BlockMaker.pack` does."""
         if self._pause:
             self._pause -= 1
         else:
@@ -137,18 +134,14 @@ class ItemPacker:
         for argument in item:
             if (value := dumps_small(argument)) is None:
                 body = pickler.dumps_item(argument)
-                if not pickler.has_only_builtins:
-                    self._update_version()
+                if pickler.code:
+                    self._include_code()
                 if len(body) >= COMMON_BYTES and self._has_found_repeated():
                     return self._arguments(item)
-                version = self._version
-                has_variables = (
-                    version and version.objects and not version.objects.isdisjoint(pickler.memo.copy())
-                )
+                has_variables = self._variables and not self._variables.isdisjoint(pickler.memo.copy())
                 if len(item) > 1 or self._repeated or has_variables:
                     memos.append(self._objects_in(body))
-                body = pickler.completed(body)
-                value = delimited(_BODY, version.prefix + body if version else body)
+                value = delimited(_BODY, pickler.completed(body))
             arguments += delimited(_VALUES, value)
         if len(arguments) > MAX_ITEM_BYTES or may_refer(arguments) or (memos and self._share_objects(memos)):
             return None
@@ -167,7 +160,7 @@ class ItemPacker:
     def _share_objects(self, memos: Sequence[Memo]) -> bool:
         """Return whether two of an item's pickles would each have a copy of one object."""
         elsewhere = [each.inner for each in self._repeated]
-        elsewhere += [self._version.objects] if self._version else []
+        elsewhere.append(self._variables)
         for memo in memos:
             for others in elsewhere:
                 if any([has_state(memo[key][1]) for key in memo.keys() & others]):
@@ -177,30 +170,19 @@ class ItemPacker:
 
     # --- common values ---
 
-    def _update_version(self) -> None:
-        """Choose the definitions for the latest pickle. Raises ValueError if each call has to pickle them."""
-        names = self._pickler.names
-        if not (count := len(names.named) + len(names.others)):
-            return
-        if count != self._code_count or not self._is_passive:
-            version = definitions.definitions_for(names.named, names.others) if count <= MAX_CODE else None
-            if version is None or version.buffers or not version.is_reusable:
-                self._reset()
-                raise ValueError("the items cannot share their definitions")
-            if version is not self._version:
-                self._version, self._carried_bytes = version, 0
-                if version.pickled:
-                    self._set_definitions(definitions.loading(pickling.bytes_opcode(version.pickled)))
-            self._code_count = count
-        if self._version is not None and self._carried_bytes >= 0:
-            self._carried_bytes += len(self._version.pickled)
-            if self._carried_bytes >= UPLOAD_AFTER_BYTES:
-                self._carried_bytes = -1
-                if shared := self._upload(self._version.pickled):
-                    self._set_definitions(_loading(shared))
-
-    def _set_definitions(self, opcodes: bytes) -> None:
-        self._pickler.set_common(definitions.definition_at, opcodes)
+    def _include_code(self) -> None:
+        """Give the blocks a version for the latest pickle. Raises ValueError if that is not possible."""
+        code = definitions.needed_for(self._pickler.code)
+        self._pickler.code.clear()
+        if not code <= self._code:
+            try:
+                if not self._include(code):
+                    raise ValueError("the item needs a version of its own")
+            except Exception:
+                self._reset()  # the pickler would not meet its common values again
+                raise
+            self._code |= code
+            self._variables = definitions.objects_used_by(filter(definitions.is_definition, self._code))
 
     def _upload(self, value: Any) -> bytes:
         """Upload a value, and return the opcodes that push it; b"" if it has to stay in the items."""
@@ -237,7 +219,7 @@ class ItemPacker:
             shared = self._upload(original)
             opcodes = copy + shared + pickle.TUPLE1 + pickle.REDUCE
         else:
-            with using(arrays.in_arguments, True):
+            with using(arrays.in_arguments, True), using(definitions.may_name, True):
                 shared = self._upload(pickling.dumps(original, 5, by_name=True))
             opcodes = _loading(shared)
         if shared:

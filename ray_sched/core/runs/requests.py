@@ -136,10 +136,8 @@ class RunRequest:
     """In a chain: the opened results of other calls, by id."""
     stored_json: Mapping[str, bytes] = MappingProxyType({})
     """For an HTTP call: the JSON of the arguments that came from the store, by name."""
-    of_script: Mapping[str, Any] = MappingProxyType({})
-    """The functions and classes of a script that futures and stored values have brought, by name."""
-    definitions: tuple[Any, ...] = ()
-    """The `SentCode` of the script's definitions that the program has sent with the arguments."""
+    version: Any = None
+    """The `Version` of the program's code with which its function runs."""
     _dag_call: cb.DagCall | None = None
 
     def __init__(

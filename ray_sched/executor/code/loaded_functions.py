@@ -22,7 +22,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any, Final
 
 from ray_sched.code import sources
@@ -35,8 +35,8 @@ from ray_sched.core.catalog.registry import FUNCTIONS, RUN, is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError, StoreDownError
 from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
+from ray_sched.executor.code.module_variables import SentVariables
 from ray_sched.executor.code.program_modules import CannotShareError, LoadedProgram, LoadedPrograms, Obstacle
-from ray_sched.executor.code.script_module import FunctionScript
 from ray_sched.executor.run.invocation import is_plain, served_of
 from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
 from ray_sched.kvs.lattices import Lattice
@@ -56,8 +56,10 @@ MAX_UNPINNED: Final = 10_000
 """The limit grows by one whenever a removed function is needed again, up to this number."""
 UNPINNED_BYTES: Final = 1 << 28
 """The limit for the size of the functions without a pin. The latest one is always kept."""
-COLLECTED_BYTES: Final = 1 << 24
-"""Removing a function with this much data is worth a garbage collection."""
+COLLECTED_BYTES: Final = 1 << 21
+"""Removing a function whose pickle has this size is worth a garbage collection."""
+COLLECTING_SHARE: Final = 0.02
+"""A smaller version may have loaded much. Collecting such versions takes at most this share of the time."""
 IDLE_RUN_S: Final = 10.0
 """When a program runs again, the functions of earlier runs are removed if they were idle for this time."""
 LAST_CODE: Final = 2**64
@@ -90,8 +92,8 @@ class _Loaded:
     """When this version was registered, or an earlier time: see `FunctionCall.code`."""
     library: object = None
     """The function's first argument."""
-    variables: Mapping[str, bytes] = field(default_factory=dict)
-    """The variables for `LoadedPrograms.enter`. Other functions of the program may have other values."""
+    variables: SentVariables | None = None
+    """Those of the program's modules. Other functions of the program may have other values."""
     data_bytes: int = 0
     """The size of its large variables, which are not in `body`."""
     is_usual: bool = False
@@ -101,15 +103,30 @@ class _Loaded:
     """True if it `is_cloudburst`, and certainly keeps no state."""
     run: str = ""
     """The run of the program that has sent it; "" if it keeps no state."""
-    classes: unpickling.SentClasses = field(default_factory=list)
     lines: Sequence[cb.SourceLines] = ()
-    script: FunctionScript | None = None
+    version: unpickling.Version | None = None
     annotation_names: Mapping[str, bytes] = field(default_factory=dict)
     """The pickled variables that the function's annotations name, as in its `Value`."""
     types: dict[bool, FunctionTypes | None] = field(default_factory=dict)
     """The function's types, by whether a DAG gives it batches. The first HTTP call makes them."""
     checked_code: int = 0
     """What `code` was before it became `UNCHECKED`."""
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.body) + self.data_bytes
+
+    def is_replaced_by(self, new: _Loaded) -> bool:
+        """Return whether the program has changed a variable of this function before it sent another one."""
+        if self.version is None or new.version is None or self.run != new.run or self.program is None:
+            return False
+        counts = self.version.changes
+        is_older = any(count > counts.get(name, count) for name, count in new.version.changes.items())
+        return (
+            is_older
+            and new.program is not None
+            and self.program.manifest.folder == new.program.manifest.folder
+        )
 
 
 class Functions:
@@ -142,6 +159,7 @@ class Functions:
         """The latest functions for which there was no capacity."""
         self._used_s: dict[str, float] = {}
         """When a function of each run was last called, on the monotonic clock."""
+        self._collect_at = 0.0
         self._key_in_release: Callable[[str], str] | None = None
         """In an executor that is dedicated to functions with `setup`: returns a function's store key."""
         self.loading_since: float | None = None
@@ -182,19 +200,31 @@ class Functions:
             self._others.move_to_end(name)
         if self._programs is not None:
             try:
-                self._programs.enter(loaded.program, loaded.variables)
+                self._programs.enter(loaded.program)
             except CannotShareError as error:
                 can_move = loaded.call is not None and is_plain(loaded.call) and name in self._others
                 if not (can_move and self._joins(error, loaded.program, stored_value(loaded.body))):
                     raise
                 loaded = self._others[name] = replace(self._load(name, loaded.body), code=loaded.code)
+        if loaded.version is not None and (loaded.version.is_spent or not _has_variables(loaded)):
+            loaded = self._restarted(name, loaded)
         if loaded.run and sources.given is not None and sources.given.run != loaded.run:
             sources.given = sources.given._replace(run=loaded.run)  # for the functions that this one sends
-        if loaded.classes:
-            unpickling.restore(loaded.classes)
         self._used_s[loaded.run] = time.monotonic()
         assert loaded.call is not None
         return loaded.call
+
+    def _restarted(self, name: str, loaded: _Loaded) -> _Loaded:
+        """Load a function again whose state no longer fits. A class or a `setup` only gets its variables."""
+        assert loaded.call is not None and loaded.version is not None
+        served = served_of(loaded.call)
+        if loaded.variables and (isinstance(loaded.call, MethodType) or (served and served.setup)):
+            self._set_variables(loaded.program, loaded.variables, lambda: None, loaded.version)
+            return loaded
+        new = replace(self._load(name, loaded.body), code=loaded.code, checked_code=loaded.checked_code)
+        (self._pinned if name in self._pinned else self._others)[name] = new
+        self._collect([loaded.size_bytes])
+        return new
 
     def _joins(self, error: CannotShareError, program: LoadedProgram | None, value: cb.Value) -> bool:
         """Try to let a refused program share the modules of the active one. Return whether it does.
@@ -227,10 +257,6 @@ class Functions:
         if (loaded := self._pinned.get(name)) is None:
             return False
         return (served := served_of(loaded.call)) is None or served.is_set_up
-
-    def variables_of_pinned(self) -> set[str]:
-        """Return the variables that pinned functions have brought. Any thread may call this."""
-        return {name for loaded in self._pinned.copy().values() for name in loaded.variables}
 
     def deploy(self, functions: Mapping[str, Callable[..., Any]]) -> None:
         """Keep the functions of a release for good. No registration replaces them."""
@@ -269,17 +295,25 @@ class Functions:
         if name in self._removed:
             del self._removed[name]
             self._unpinned_limit = min(self._unpinned_limit + 1, MAX_UNPINNED)
-        has_garbage = self._remove_old_versions(new)
+        has_old_modules = self._remove_old_versions(new)
+        replaced = [other for other, loaded in self._others.items() if loaded.is_replaced_by(new)]
+        sizes = [self._others.pop(other).size_bytes for other in replaced]
         self._others[name] = new
-        size = sum(len(loaded.body) + loaded.data_bytes for loaded in self._others.values())
+        size = sum(loaded.size_bytes for loaded in self._others.values())
         while len(self._others) > self._unpinned_limit or (size > UNPINNED_BYTES and len(self._others) > 1):
-            removed, oldest = self._others.popitem(last=False)
-            size -= len(oldest.body) + oldest.data_bytes
+            removed = next(iter(self._others))
+            sizes.append(self._others.pop(removed).size_bytes)
+            size -= sizes[-1]
             self._removed[removed] = None
-            has_garbage |= oldest.data_bytes >= COLLECTED_BYTES
-            del oldest
-        if has_garbage:
-            gc.collect()  # functions and their global variables refer to each other
+        if sizes or has_old_modules:
+            self._collect([COLLECTED_BYTES] if has_old_modules else sizes)
+
+    def _collect(self, sizes: Sequence[int]) -> None:
+        """Free removed functions of these sizes: they and their global variables refer to each other."""
+        if sum(sizes) >= COLLECTED_BYTES or time.monotonic() >= self._collect_at:
+            began_s = time.thread_time()
+            gc.collect()
+            self._collect_at = time.monotonic() + (time.thread_time() - began_s) / COLLECTING_SHARE
 
     def _remove_old_versions(self, new: _Loaded) -> bool:
         """Remove the functions of earlier versions of a program's modules. Return whether there were any.
@@ -319,10 +353,10 @@ class Functions:
         if names:
             gc.collect()  # modules and their functions refer to each other
 
-    def script_of(self, name: str) -> FunctionScript | None:
-        """Return the script of a loaded function. Any thread may call this."""
+    def version_of(self, name: str) -> unpickling.Version | None:
+        """Return the version of the function that `get` has just returned."""
         loaded = self._pinned.get(name) or self._others.get(name)
-        return None if loaded is None else loaded.script
+        return None if loaded is None else loaded.version
 
     def library_of(self, name: str) -> object:
         """Return what a loaded function gets as its first argument."""
@@ -443,7 +477,7 @@ class Functions:
             return None
         program = programs.of(value, run)
         try:
-            programs.enter(program, {})
+            programs.enter(program)
         except CannotShareError as error:
             if not self._joins(error, program, value):
                 raise
@@ -456,16 +490,13 @@ class Functions:
         value = stored_value(body)
         is_cloudburst = _is_cloudburst(value)
         library = self._cloudburst_library if is_cloudburst else self._library
-        variables = {each.name: each.value for each in value.variables if each.name != RUN}
         run = _run_of(value)
         program = self._entered(value, run)
         self.loading_since = time.monotonic()
-        with unpickling.recording(unpickling.SentCode(is_function=True)) as sent_code:
-            made = self._object_in(value, program, variables)
+        if program is not None and self._key_in_release is not None:
+            program.variables.is_fixed = True
+        made, version, variables = self._object_in(value, program, is_private=is_private(name))
         call = self._callable(made, library, is_cloudburst)
-        if program is not None:  # the program's objects are compared without reading their bytes
-            sent = program.variables.sent
-            variables = {name: sent[name] for name in variables if name in sent}
         return _Loaded(
             body,
             call,
@@ -477,9 +508,8 @@ class Functions:
             is_cloudburst=is_cloudburst,
             is_stateless=is_cloudburst and _keeps_no_state(made),
             run=run,
-            classes=sent_code.classes,
             lines=[*map(copy.deepcopy, value.lines)],  # a part of a message keeps all of it in memory
-            script=None if self._programs is None else FunctionScript(sent_code, is_private=is_private(name)),
+            version=version,
             annotation_names={**value.annotation_names},
         )
 
@@ -506,24 +536,53 @@ class Functions:
         return function
 
     def _object_in(
-        self, value: cb.Value, program: LoadedProgram | None, variables: Mapping[str, bytes]
-    ) -> Any:
+        self, value: cb.Value, program: LoadedProgram | None, *, is_private: bool
+    ) -> tuple[Any, unpickling.Version | None, SentVariables | None]:
+        """Return the object in a function's message, its version, and the variables that were set for it."""
+        # The functions of Cloudburst clients share their classes, as cloudpickle has it.
+        version = None if _is_cloudburst(value) else unpickling.Version(is_private)
+        sent = {each.name: each.value for each in value.variables if each.name != RUN}
+        variables = SentVariables(sent) if sent and program is not None else None
+
+        def load() -> Any:
+            with unpickling.loading(version):
+                return unpickling.load(value.named) if value.named else from_value(value)
+
         if not value.named:
-            return from_value(value)
+            return load(), version, None
         try:
             with nesting.importing():
-                if self._programs is not None:
-                    self._programs.enter(program, variables)
-                return unpickling.load(value.named)
+                return self._set_variables(program, variables, load, version), version, variables
         except (Exception, SystemExit):
             if (setup := _take_setup(value)) is not None:  # as for the models of Django
                 Served(print, setup, NO_SETTINGS).set_up()
-                return self._object_in(value, program, variables)
+                return self._object_in(value, program, is_private=is_private)
             # The program's modules cannot be imported here. Perhaps the function does not need all of them.
-            made = from_value(value) if value.body else None
-            if made is None or getattr(made, "__name__", "") == UNAVAILABLE:
+            value.named = b""
+            copy = self._object_in(value, program, is_private=is_private) if value.body else None
+            if copy is None or getattr(copy[0], "__name__", "") == UNAVAILABLE:
                 raise
-            return made
+            return copy
+
+    def _set_variables(
+        self, program: LoadedProgram | None, variables: SentVariables | None, load: Callable[[], Any],
+        version: unpickling.Version | None,
+    ) -> Any:  # fmt: skip
+        """Set the variables of modules, before and after `load` unpickles a function. Return its result."""
+        if self._programs is None or program is None or variables is None:
+            return load()
+        program.variables.set(variables, self._programs.check_variables)
+        made = load()
+        program.variables.complete(variables, version.module_values if version else {})
+        return made
+
+
+def _has_variables(loaded: _Loaded) -> bool:
+    return (
+        loaded.variables is None
+        or loaded.program is None
+        or loaded.program.variables.are_set(loaded.variables)
+    )
 
 
 def _annotation_names(loaded: _Loaded) -> dict[str, Any]:
@@ -531,7 +590,6 @@ def _annotation_names(loaded: _Loaded) -> dict[str, Any]:
     for name, pickled in loaded.annotation_names.items():
         with suppress(Exception), nesting.importing():  # its module may be missing here
             names[name] = unpickling.load(pickled)
-    unpickling.restore(loaded.classes)
     return names
 
 

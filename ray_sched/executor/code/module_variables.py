@@ -1,5 +1,10 @@
 """Gives the variables of a program's modules the values that the program has sent (see `code/variables.py`).
 
+The modules exist once in a process, so they have one *epoch* at a time: values that the program had together,
+and what calls have made of them. A function whose variables agree with the epoch adds those that are missing.
+Any other function begins a new epoch: all variables are set anew, and all caches are cleared. The functions
+of an earlier epoch are loaded again, because their scripts may rely on its state.
+
 A variable keeps the object that the import has made if the program's value is equal to it. So sentinels keep
 their identity, and so do objects that other objects refer to. Afterwards, the definitions that have come with
 checksums are verified (see `code/changed_code.py`).
@@ -9,81 +14,325 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import chain
 from operator import attrgetter
 from types import CodeType, FunctionType
-from typing import Any
-from weakref import WeakValueDictionary
+from typing import Any, NamedTuple
+from weakref import WeakSet
 
-from ray_sched.code import sources
-from ray_sched.code.captured import MISSING, Place, caches_of, parts_of
+from ray_sched.code import contents, sources
+from ray_sched.code import variables as marks
+from ray_sched.code.captured import (
+    MISSING,
+    Place,
+    caches_of,
+    is_code,
+    is_setting,
+    is_special,
+    objects_in,
+    parts_of,
+)
 from ray_sched.code.changed_code import CODE, UNIT, behavior_of, checksum_of
 from ray_sched.code.hashes import hash_of, hash_of_parts, shortened
-from ray_sched.code.variables import CHECKSUM, DEFINED, MEMBERS, NOT_SENT, PARTS, SAME_AS, is_too_large
 from ray_sched.pickling import is_generic
 from ray_sched.runtime import program_warnings
 from ray_sched.serialization import unpickling
+from ray_sched.serialization.own_modules import is_own
 
 
-class SavedVariables(dict[str, bytes]):
-    """What was sent for the variables when a function began to wait."""
+class _Unit(NamedTuple):
+    """Variables that are set together, because they have objects in common."""
+
+    names: list[list[str]]
+    """For each value, the variables that have it."""
+    sent: bytes
+    """The pickle of the value, or of a list of several; or a mark."""
+
+
+class SentVariables:
+    """The variables of one function."""
 
     def __init__(self, sent: Mapping[str, bytes]) -> None:
-        super().__init__(sent)
-        self.objects: dict[Place, Any] = {}
-        """What those variables had that other calls have set since. The function may have changed them."""
+        self.sent = sent
+        self.epoch: _Epoch | None = None
+        """The epoch in which they were set."""
+        self.stamps: dict[str, object] = {}
+        self.checksums = {name: sent[name] for name in sent if name.endswith(f"{marks.CHECKSUM}/")}
+        self.of_script = [Place.parse(name[:-1]) for name in sent if name.endswith(marks.OF_SCRIPT)]
+        holders: dict[str, list[str]] = {}
+        for name, value in sent.items():
+            if name not in self.checksums and not name.endswith(marks.OF_SCRIPT) and marks.GROUP not in name:
+                home = value[1:].decode() if value[:1] == marks.SAME_AS else name
+                holders.setdefault(home, []).append(name)
+        for home, names in holders.items():
+            stamp = object() if sent[home] == marks.WITH_SCRIPT else marks.stamp_of(sent[home])
+            self.stamps.update(dict.fromkeys(names, stamp))
+        self.with_script = {home: names for home, names in holders.items() if sent[home] == marks.WITH_SCRIPT}
+        elsewhere = marks.GROUPED, marks.WITH_SCRIPT
+        self.units = [
+            _Unit([names], sent[home]) for home, names in holders.items() if sent[home][:1] not in elsewhere
+        ]
+        for group in [name for name in sent if marks.GROUP in name]:
+            self.units.append(_Unit([holders[home] for home in group.split(marks.GROUP)], sent[group]))
+
+
+class _Set(NamedTuple):
+    value: Any
+    is_imported: bool
+    objects: Mapping[int, object]
+    """By id: the mutable objects in an imported value, or one token for all values from one pickle."""
+
+
+@dataclass(eq=False)
+class _Epoch:
+    stamps: dict[str, object] = field(default_factory=dict)
+    values: dict[str, _Set] = field(default_factory=dict)
+    checksums: dict[Place, bytes] = field(default_factory=dict)
+    """What the variables in `SentVariables.of_script` had before any call of a script."""
+    latest: object = None
+    """Stands for the function that has run last."""
+
+
+@dataclass(eq=False)
+class SavedVariables:
+    """The state of the variables when a function began to wait."""
+
+    epoch: _Epoch | None = None
+    objects: dict[Place, Any] = field(default_factory=dict)
+    """What they had at the end of that epoch. The function may have changed them."""
 
 
 class ModuleVariables:
     """The variables of one program. Use it only while `sys.modules` has that program's modules."""
 
     def __init__(self) -> None:
-        self.sent: dict[str, bytes] = {}
-        """The latest value that was sent for each variable."""
+        self.is_fixed = False
+        """Whether the epoch never ends, because a `setup` may have assigned variables."""
+        self._epoch = _Epoch()
         self._imported: dict[Place, Any] = {}
-        """The original values of the variables that are replaced now."""
+        """The original values of the variables that were set."""
+        self._names: dict[Place, set[str]] = {}
+        """The attributes that each module, class and function had before any call."""
         self._imported_parts: dict[Place, str] = {}
-        self._checked: set[tuple[Place, bytes, int]] = set()
+        self._checked: set[tuple[Place, bytes]] = set()
+        """The values that were compared with those of the import."""
         self._warnings: list[str] = []
         """The warnings that wait for a call, through which they reach the program."""
-        self._saved = WeakValueDictionary[int, SavedVariables]()
+        self._saved = WeakSet[SavedVariables]()
 
     def save(self) -> SavedVariables:
         """Return the present state, for `resume`."""
-        saved = SavedVariables(self.sent)
-        self._saved[id(saved)] = saved
+        self._saved.add(saved := SavedVariables(self._epoch))
         return saved
 
+    def has(self, saved: SavedVariables) -> bool:
+        """Return whether `resume` would change nothing."""
+        return saved.epoch is self._epoch
+
     def resume(self, saved: SavedVariables) -> None:
-        """Give the variables the objects that they had at `save`."""
-        for place, value in reversed([*saved.objects.items()]):
-            self._replace(place, value)
-            self.sent[str(place)] = saved[str(place)]
-        self.set(saved)
-        saved.objects.clear()
+        """Return to the epoch of `save`, with the objects that the variables had at its end."""
+        if saved.epoch is not None and not self.has(saved):
+            self._end_epoch()
+            self._epoch = saved.epoch
+            for place, value in saved.objects.items():
+                self._replace(place, value)
 
-    def has(self, variables: Mapping[str, bytes]) -> bool:
-        """Return whether `set` would leave the values that were sent before as they are."""
-        return all(self.sent.get(name, value) == value for name, value in variables.items())
+    def are_set(self, variables: SentVariables) -> bool:
+        """Return whether a function can run without `set`. Each of its calls runs this."""
+        if self._warnings:
+            self._send_warnings()
+        epoch = self._epoch
+        if variables.epoch is not epoch:
+            return False
+        if epoch.latest is not variables:
+            if self._has_state_of_script(variables):
+                return False
+            epoch.latest = variables
+        return True
 
-    def set(self, variables: Mapping[str, bytes], before_change: Callable[[], None] = lambda: None) -> None:
-        """Set the variables whose values have changed. Raises what importing and unpickling raise.
+    def set(self, variables: SentVariables, before_change: Callable[[], None]) -> None:
+        """Set a function's variables, except `with_script`. Raises what importing and unpickling raise.
 
-        `before_change` is called if a value that was sent before is going to be replaced.
+        `before_change` is called if the epoch is going to end.
         """
-        if variables.items() <= self.sent.items() and not self._warnings:
-            return
-        if not self.has(variables):
-            before_change()
-        checksums = {name: value for name, value in variables.items() if name.endswith(f"{CHECKSUM}/")}
         try:
-            self._set_all({name: value for name, value in variables.items() if name not in checksums})
+            if not self.is_fixed and not self._agrees(variables):
+                before_change()
+                self._end_epoch()
+            taken: dict[int, object] = {}
+            for unit in sorted(variables.units, key=lambda unit: not any(self._known(unit))):
+                self._add(unit, variables, taken)
+                for each in chain(*self._known(unit)):
+                    taken.update(each.objects)
         finally:  # after an error, the function may still run from a copy, with the imported classes
-            for name, value in checksums.items():
-                if self.sent.get(name) != value:
-                    self._verify(Place.parse(name.replace(CHECKSUM, "")), value[1:].decode(), variables)
-                    self.sent[name] = value
-            while self._warnings and program_warnings.can_reach_program():
-                program_warnings.warn(self._warnings.pop(0))
+            for name, value in variables.checksums.items():
+                if self._is_unchecked(place := Place.parse(name.replace(marks.CHECKSUM, "")), value):
+                    self._verify(place, value[1:].decode(), variables.sent)
+            self._send_warnings()
+
+    def complete(self, variables: SentVariables, with_script: Mapping[str, Any]) -> None:
+        """Set the variables that have come in the function's pickle."""
+        epoch = self._epoch
+        for home, names in variables.with_script.items():
+            for name in filter(lambda name: name not in epoch.stamps, names):
+                self._replace(Place.parse(name), with_script[home])
+                epoch.stamps[name] = variables.stamps[name]
+        for place in variables.of_script:
+            epoch.checksums.setdefault(place, contents.checksum_of([_get(place)]))
+        variables.epoch, epoch.latest = epoch, variables
+
+    def add_to_latest(self, sent: Mapping[str, bytes], before_change: Callable[[], None]) -> None:
+        """Set the variables of an old job's argument, beside those of its function."""
+        latest = self._epoch.latest
+        own = latest.sent if isinstance(latest, SentVariables) and not latest.with_script else {}
+        merged = {
+            **own,
+            **{name: sent[name] for name in sent if not (marks.is_too_large(sent[name]) and name in own)},
+        }
+        self.set(SentVariables(merged), before_change)
+
+    def _send_warnings(self) -> None:
+        while self._warnings and program_warnings.can_reach_program():
+            program_warnings.warn(self._warnings.pop(0))
+
+    # --- epochs ---
+
+    def _agrees(self, variables: SentVariables) -> bool:
+        """Return whether the epoch is a state of the program that has sent these variables."""
+        stamps = self._epoch.stamps
+        return (
+            all(stamps.get(name, stamp) == stamp for name, stamp in variables.stamps.items())
+            and not self._has_state_of_script(variables)
+            and self._has_same_sharing(variables.units)
+        )
+
+    def _has_state_of_script(self, variables: SentVariables) -> bool:
+        """Return whether another version of the script has left state in a module, such as a flag."""
+        checksums = self._epoch.checksums
+        changed = (
+            place in checksums and checksums[place] != contents.checksum_of([_get(place)])
+            for place in variables.of_script
+        )
+        return not self.is_fixed and any(changed)
+
+    def _has_same_sharing(self, units: list[_Unit]) -> bool:
+        """Return whether the variables that are set have objects in common exactly as these units say."""
+        taken: dict[int, object] = {}
+        for unit in units:
+            known = self._known(unit)
+            present = [*chain(*known)]
+            objects = {key: obj for each in present for key, obj in each.objects.items()}
+            if any(each.value is not of_value[0].value for of_value in known for each in of_value):
+                return False
+            if present and len(known) > 1:
+                if all(each.is_imported for each in present):
+                    if not _is_equal(originals := self._originals(unit), unpickling.load(unit.sent)):
+                        return False
+                    objects = _objects_in(originals)
+                elif not all(known) or len(objects) > 1:
+                    return False
+            if not taken.keys().isdisjoint(objects):
+                return False
+            taken.update(objects)
+        return True
+
+    def _known(self, unit: _Unit) -> list[list[_Set]]:
+        """For each value of a unit, return what the epoch has given to its variables."""
+        return [[*filter(None, map(self._epoch.values.get, names))] for names in unit.names]
+
+    def _end_epoch(self) -> None:
+        """Give the variables their original objects, and remove what calls have added or cached."""
+        for owner, names in self._names.items():
+            holder = _owner(owner)
+            for name, value in [*vars(holder).items()]:
+                if name not in names and _is_data(holder, name, value):
+                    self._imported.setdefault(owner._replace(name=name), MISSING)
+                for cached in () if owner.owner else caches_of(value):
+                    if is_own(cached.__module__):
+                        cached.cache_clear()
+        for saved in self._saved:
+            if saved.epoch is self._epoch:
+                saved.objects = {place: _get(place) for place in self._imported}
+        for place, value in reversed([*self._imported.items()]):
+            self._replace(place, value)
+            if place.name in UNIT or place.name.startswith("default "):  # each code has its own positions
+                del self._imported[place]
+        self._epoch = _Epoch()
+
+    # --- setting ---
+
+    def _add(self, unit: _Unit, variables: SentVariables, taken: Mapping[int, object]) -> None:
+        epoch, every = self._epoch, [name for names in unit.names for name in names]
+        if all(name in epoch.stamps for name in every):
+            return
+        first = Place.parse(every[0])
+        if first.name == CODE:
+            _define_if_missing(first, unpickling.load(unit.sent))
+        for place in map(Place.parse, every):
+            for owner in {place._replace(name=""), Place(place.module, "", "")} - self._names.keys():
+                with suppress(AttributeError):  # the file lacks it, and the checksums report that
+                    self._names[owner] = {*vars(_owner(owner))}
+        if unit.sent[:1] in (marks.MEMBERS, marks.DEFINED, marks.NOT_SENT):
+            self._check(first, unit.sent)
+        else:
+            for names, each in zip(unit.names, self._values_of(unit, taken), strict=True):
+                for name in filter(lambda name: name not in epoch.stamps, names):
+                    self._replace(Place.parse(name), each.value)
+                    epoch.values[name] = each
+        epoch.stamps.update({name: variables.stamps[name] for name in every})
+
+    def _values_of(self, unit: _Unit, taken: Mapping[int, object]) -> list[_Set]:
+        """Return the values for a unit's variables. They have none of the objects that are `taken`."""
+        if all(known := self._known(unit)):
+            return [each[0] for each in known]
+        loaded, originals = unpickling.load(unit.sent), self._originals(unit)
+        is_alone = len(originals) == 1
+        if _is_equal(originals[0] if is_alone else originals, loaded):
+            imported = [_Set(each, is_imported=True, objects=_objects_in(each)) for each in originals]
+            # The program may have replaced an object by an equal one, in only one of its places.
+            if all(taken.keys().isdisjoint(each.objects) for each in imported):
+                return imported
+        token = {id(marker := object()): marker}
+        return [_Set(each, is_imported=False, objects=token) for each in ([loaded] if is_alone else loaded)]
+
+    def _originals(self, unit: _Unit) -> list[Any]:
+        """Return the values that the import has made, except where the epoch has given one."""
+        places = [Place.parse(names[0]) for names in unit.names]
+        return [
+            known[0].value if known else self._imported.get(place, _get(place))
+            for place, known in zip(places, self._known(unit), strict=True)
+        ]
+
+    def _replace(self, place: Place, value: Any) -> None:
+        present = _get(place)
+        self._imported.setdefault(place, present)
+        if value is not present:
+            _put(place, value)
+
+    # --- values that are not sent ---
+
+    def _is_unchecked(self, place: Place, sent: bytes) -> bool:
+        is_new = (place, sent) not in self._checked
+        self._checked.add((place, sent))
+        return is_new
+
+    def _check(self, place: Place, sent: bytes) -> None:
+        """Warn if a variable's value was not sent, and differs from that of the import."""
+        if not place.name or sent[:1] == marks.DEFINED or not self._is_unchecked(place, sent):
+            return
+        text = sent[1:].decode()
+        if sent[:1] == marks.MEMBERS:
+            place = place._replace(name=place.name.removesuffix(marks.PARTS))
+            if place not in self._imported_parts:  # calls may modify the object later
+                self._imported_parts[place] = hash_of_parts(_get(place))
+            if self._imported_parts[place] not in (text, ""):  # another type has its own warning
+                self._warn(place, "cannot be pickled")
+        elif not marks.is_too_large(sent):
+            if type(_get(place)).__name__ != text:
+                self._warn(place, "cannot be pickled")
+        elif _hash(_get(place)) != text.partition(" ")[2]:
+            self._warn(place, "is too large to be sent")
 
     def _verify(self, place: Place, checksums: str, variables: Mapping[str, bytes]) -> None:
         """Warn unless a definition is the one that the program has."""
@@ -109,100 +358,16 @@ class ModuleVariables:
             "argument, or create it in a function with functools.cache"
         )
 
-    def _set_all(self, variables: Mapping[str, bytes]) -> None:
-        for name, value in variables.items():
-            if self.sent.get(name) != value and (place := Place.parse(name)).name in ("", *UNIT):
-                self._restore_members(place, variables)
-        for name, value in variables.items():
-            if is_too_large(value):
-                self._check_large(Place.parse(name), value)
-            elif value[:1] != SAME_AS and self.sent.get(name) != value:
-                self._set(Place.parse(name), value)
-                self.sent[name] = value
-        for name, value in variables.items():
-            if value[:1] == SAME_AS:
-                self._set(Place.parse(name), value)
-                self.sent[name] = value
 
-    def _restore_members(self, owner: Place, variables: Mapping[str, bytes]) -> None:
-        """Reset those attributes of a class or function for which the program no longer sends a value.
+def _is_data(holder: Any, name: str, value: Any) -> bool:
+    """Return whether an attribute may be a call's state, and not the work of an import or a framework."""
+    if is_special(name) or is_code(value) or hasattr(type(value), "__get__"):
+        return False
+    return not isinstance(holder, type) or is_setting(holder, name, value)
 
-        Default values have their positions only for one version of the code. So they are restored with it.
-        """
-        listing = str(owner._replace(name=""))
-        sent = variables.get(listing) or self.sent.get(listing, MEMBERS)
-        names = sent[1:].decode().split(",")
-        has_unit = CODE in names or listing + CODE in self.sent
 
-        def is_outdated(name: str) -> bool:
-            return name not in names or (has_unit and (name in UNIT or name.startswith("default ")))
-
-        for place in reversed([*self._imported]):
-            if place[:2] == owner[:2] and is_outdated(place.name):
-                self._restore(place)
-                self.sent.pop(str(place), None)
-        for name in filter(is_outdated, (*names, *UNIT)):
-            self.sent.pop(listing + name, None)
-
-    def _set(self, place: Place, sent: bytes) -> None:
-        mark, rest = sent[:1], sent[1:]
-        if mark == MEMBERS:
-            if place.name.endswith(PARTS):
-                self._check_parts(place._replace(name=place.name.removesuffix(PARTS)), rest.decode())
-            return
-        if mark == SAME_AS:
-            home = Place.parse(rest.decode())
-            if (value := _get(home)) is not MISSING:
-                self._replace(place, value)
-        elif mark in (DEFINED, NOT_SENT):
-            self._restore(place)
-            for function in caches_of(_get(place)) if str(place) in self.sent else ():
-                function.cache_clear()  # a variable that it reads has changed
-            if mark == NOT_SENT and type(_get(place)).__name__ != rest.decode():
-                self._warn(place, "cannot be pickled")
-        else:
-            if place.name == CODE:
-                _define_if_missing(place, unpickling.load(sent))
-            value, imported = unpickling.load(sent), self._imported.get(place, _get(place))
-            self._replace(place, imported if _is_equal(imported, value) else value)
-
-    def _check_parts(self, place: Place, parts: str) -> None:
-        """Warn if a variable cannot be pickled, and its other parts differ from those of the import."""
-        if place not in self._imported_parts:  # calls may modify the object later
-            self._imported_parts[place] = hash_of_parts(_get(place))
-        if self._imported_parts[place] not in (parts, ""):  # another type has its own warning
-            self._warn(place, "cannot be pickled")
-
-    def _check_large(self, place: Place, sent: bytes) -> None:
-        """Warn if a variable was too large to be sent, and this process lacks an equal value."""
-        known = place, sent, hash(self.sent.get(str(place)))
-        if known in self._checked:
-            return
-        digest = sent.partition(b" ")[2].decode()
-        if _hash(_get(place)) != digest:
-            if place in self._imported and _hash(self._imported[place]) == digest:
-                self._restore(place)
-                self.sent.pop(str(place), None)
-                return
-            self._warn(place, "is too large to be sent")
-        self._checked.add(known)
-
-    def _restore(self, place: Place) -> None:
-        if place in self._imported:
-            self._replace(place, self._imported[place])
-
-    def _replace(self, place: Place, value: Any) -> None:
-        present = _get(place)
-        for saved in self._saved.values():
-            if str(place) in saved and place.name not in UNIT:
-                saved.objects.setdefault(place, present)
-        if value is not present:
-            _put(place, value)
-            if self._imported.setdefault(place, present) is value:
-                del self._imported[place]
-            alias = SAME_AS + str(place).encode()
-            for name in [name for name, sent in self.sent.items() if sent == alias]:
-                del self.sent[name]  # it still has the former object
+def _objects_in(value: Any) -> dict[int, object]:
+    return {id(each): each for each in objects_in(value) if marks.has_identity(each)}
 
 
 def _is_equal(present: Any, sent: Any) -> bool:

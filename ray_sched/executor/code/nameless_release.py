@@ -11,11 +11,10 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 
-from ray_sched.code import variables
 from ray_sched.core.catalog.nameless_releases import key_of_code
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.executor.code.loaded_functions import Functions
@@ -65,8 +64,6 @@ class LoadedNamelessRelease:
             self.may_load.wait()
             self._is_named.wait()
         functions.keep_for_good(self._key_of)
-        if (set_variables := variables.set_on_executor) is not None:
-            variables.set_on_executor = partial(_set_others, set_variables, functions)
         self.update(functions, unlocked)
         return self._reported.phase is not ReleasePhase.BROKEN
 
@@ -104,14 +101,3 @@ def _set_up(functions: Functions, name: str, unlocked: AbstractContextManager[ob
     if (served := served_of(functions.get(name))) is not None:
         with unlocked:
             served.set_up()
-
-
-def _set_others(
-    set_variables: Callable[[Mapping[str, bytes]], None], functions: Functions, sent: Mapping[str, bytes]
-) -> None:
-    """Set the module variables that were sent with an argument.
-
-    Those of the release's own functions are skipped, because their `setup` may have assigned them.
-    """
-    own = functions.variables_of_pinned()
-    set_variables({name: value for name, value in sent.items() if name not in own})

@@ -306,24 +306,21 @@ class LoadedPrograms:
     @property
     def state(self) -> ProcessState:
         """The current program and its variables, as `resume` takes them."""
-        return self.current, SavedVariables({}) if self.current is None else self.current.variables.save()
+        return self.current, SavedVariables() if self.current is None else self.current.variables.save()
 
-    def is_in(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> bool:
-        """Return whether `enter` would change nothing for the functions that are loaded."""
+    def is_in(self, program: LoadedProgram | None, variables: SavedVariables) -> bool:
+        """Return whether `resume` would change nothing."""
         return program is self.current and (program is None or program.variables.has(variables))
 
-    def enter(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> None:
+    def enter(self, program: LoadedProgram | None) -> None:
         """Switch the process to a program; with None, to functions that come without one.
 
-        For `variables` see `code/variables.py`. Raises CannotShareError, and what importing and unpickling
-        raise.
+        Raises CannotShareError.
         """
         if program is not self.current:  # no system call for each call
             self.check_switch()
             self._switch(program)
         self._settings.restore_in_context()
-        if variables and program is not None:
-            program.variables.set(variables, self.check_variables)
 
     def resume(self, program: LoadedProgram | None, variables: SavedVariables) -> None:
         """Return to an earlier `state`, without any check."""
@@ -334,9 +331,9 @@ class LoadedPrograms:
             program.variables.resume(variables)
 
     def _set_variables(self, variables: Mapping[str, bytes]) -> None:
-        """Set the variables that come with an argument. The thread of its call does not hold the lock."""
+        """Set the variables of an old job's argument. The thread of its call does not hold the lock."""
         if self.current is not None:
-            self.current.variables.set(variables, self.check_variables)
+            self.current.variables.add_to_latest(variables, self.check_variables)
 
     def _switch(self, program: LoadedProgram | None) -> None:
         self._settings.save()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final
@@ -20,6 +20,7 @@ from ray_sched.errors import ExecutionError, KvsError, RaySchedError, TimedOutEr
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import CannotShareError
+from ray_sched.executor.code.script_module import handed_over
 from ray_sched.executor.run.invocation import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.state.loaded_objects import LoadedObjects
@@ -30,7 +31,6 @@ from ray_sched.kvs.vector_clock import VectorClock
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
-from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import as_error, from_content, from_value, loads
 from ray_sched.wire import answer_forms, shared_pb2
 from ray_sched.wire import calls_pb2 as pb
@@ -146,12 +146,14 @@ class ArgumentReader:
         The caller does not hold the lock. Raises what unpickling raises.
         """
         message = parse(cb.Arguments, request.raw_arguments)
-        if message.definitions or request.definitions:
-            _load_definitions(request, message)
         return self._objects(message.values[:], request)
 
     def _read(self, request: RunRequest, spreads: bool) -> Prepared:
+        before, request.version = request.version, self._functions.version_of(request.function)
         try:
+            if request.given and before is not None:
+                with self._unlocked:
+                    request.given = (handed_over(request.given[0], before, request.version),)
             if request.is_cancelled or request.is_unread:
                 raise StoppedError(f"{CANCELLED} before it started")
             if request.given and not request.has_own_arguments():
@@ -161,8 +163,6 @@ class ArgumentReader:
             if header.is_causal and request.dependencies is None:
                 request.dependencies = Dependencies(message.dependencies)
             with self._unlocked:
-                if message.definitions or request.definitions:
-                    _load_definitions(request, message)
                 inputs = self._inputs_of_chain(request) if header.is_dag else message.inputs
                 if inputs or header.has_futures:
                     arguments = self._with_inputs(values, request, inputs)
@@ -342,14 +342,6 @@ class ArgumentReader:
             if request.dependencies is not None:
                 request.dependencies.read(key, clock_of(found[key]))
         return known[place]
-
-
-def _load_definitions(request: RunRequest, arguments: cb.Arguments) -> None:
-    """Begin a function's arguments with the definitions for their futures and shared values."""
-    request.definitions = ()
-    if arguments.definitions:
-        with suppress(Exception):  # this executor may lack a package for a class that no input has
-            unpickling.load(arguments.definitions)
 
 
 @contextmanager

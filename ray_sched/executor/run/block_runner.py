@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from ray_sched.code import definitions
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.runs.requests import RunRequest
@@ -22,6 +23,7 @@ from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.function_runner import STARTED, FunctionRunner
 from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, is_plain, unwrapped
 from ray_sched.executor.run.previews import in_short
+from ray_sched.pickling import identity_of
 from ray_sched.runtime import nesting
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.item_pickler import ItemPickler
@@ -30,8 +32,6 @@ from ray_sched.serialization.values import as_error, dumps_small
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import delimited
 
-PLAIN_BYTES: Final = 100
-"""Longer arguments may carry classes and variables that replace those of the function."""
 RESULT_BYTES: Final = 1 << 14
 """An item with a larger result ends as any other call."""
 LOGGED_S: Final = 0.0001
@@ -40,7 +40,7 @@ _BODY: Final = cb.Value.BODY_FIELD_NUMBER
 
 
 class _ResultPickler(ItemPickler):
-    """Pickles the script's classes by name, if the program has sent them. Only it reads these results."""
+    """Only names the script's classes, if the program has sent them. Only it reads these results."""
 
     has_missed = False
     """Whether a result was too large, or had other code. The next ones are probably alike."""
@@ -49,9 +49,11 @@ class _ResultPickler(ItemPickler):
         super().__init__(RESULT_BYTES, keeps_files=False)
 
     def reduce_code(self, obj: Any) -> Any:
-        name = getattr(obj, "__qualname__", "")
-        is_sent = any(code.of_script.get(name) is obj for code in unpickling.script.code_of_call())
-        return NotImplemented if is_sent and isinstance(obj, type) else super().reduce_code(obj)
+        version = unpickling.running()
+        path = obj.__qualname__ if isinstance(obj, type) else ""
+        if version and path in version.named and version.named[path] is obj:
+            return definitions.class_in_result, (identity_of(obj), path)
+        return super().reduce_code(obj)
 
 
 class BlockRunner:
@@ -83,6 +85,7 @@ class BlockRunner:
         """Run a started item, and the queued ones with its header, until `must_stop()` is true."""
         parts, header, count, began = self._parts, request.header, 0, running.began
         library, limit_s = parts.functions.library_of(header.name), header.time_limit_s
+        request.version = parts.functions.version_of(header.name)
         parts.prints.set_level(header.prints)
         is_logged, unlogged = True, 0
         may_name_classes = is_private(header.name) and not header.depth
@@ -112,11 +115,9 @@ class BlockRunner:
                 request.shown = ""
             else:
                 unlogged += 1
-            is_changed = running.waits or (
-                len(request.raw_arguments) > PLAIN_BYTES and not self.function_of(request)
-            )
-            if (following := self._start_next(request, value, must_stop() or is_changed)) is None:
+            if (following := self._start_next(request, value, must_stop() or running.waits)) is None:
                 break
+            following.version = request.version
             request, is_logged = following, is_slow
             running.began, running.has_returned = now, False
             running.requests = caller.requests = (request,)

@@ -91,10 +91,6 @@ class Occupancy:
     def has_calls(self) -> bool:
         return bool(self._stack.all or self._tasks.all)
 
-    def has_one_call(self) -> bool:
-        """Return whether no call has started besides that of this thread."""
-        return sum(len(each.requests) for each in self._stack.all.copy()) <= 1 and not self._tasks.all
-
     def has_working_call(self, *, besides: RunningFunction | None) -> bool:
         """Return whether a task runs, or a function that does not wait for a call."""
         functions = [each for each in self._others(besides) if not (each.waiting_threads or each.needs)]

@@ -163,7 +163,7 @@ class RunThread:
             is_ready = self._as_setup(release.kind, partial(release.load, parts.functions, parts.unlocked))
         else:
             parts.prints.keep_level()
-            parts.programs.enter(None, {})  # otherwise the first call would undo the settings of the imports
+            parts.programs.enter(None)  # otherwise the first call would undo the settings of the imports
             load = partial(release.load, parts.kvs, parts.programs, parts.unlocked)
             is_ready = self._as_setup(release.kind, load)
             parts.functions.deploy(release.functions)

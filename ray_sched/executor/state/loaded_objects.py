@@ -1,7 +1,8 @@
 """Keeps the objects of `copy=False` arguments loaded, so that later calls need not unpickle them.
 
 Each call still reads its value through the `ValueCache`, which finds the current version. A loaded object
-only replaces the unpickling of that version. It belongs to one version of one program, as its classes do.
+only replaces the unpickling of that version. It belongs to one program, as its modules do. If it has
+definitions of a script, it belongs to the version of the function that has loaded it.
 """
 
 from __future__ import annotations
@@ -41,7 +42,6 @@ class _LoadedObject:
     obj: Any
     version: object
     size_bytes: int
-    code: unpickling.SentCode
     used_at: float = 0.0
 
 
@@ -68,7 +68,6 @@ class LoadedObjects:
         # The key of a shared value has its hash, so a loaded object is never outdated.
         if is_shared_without_copy(key) and (loaded := self._objects.get(self._place_of(key))):
             loaded.used_at = time.monotonic()
-            unpickling.replay(loaded.code)
             return loaded.obj
         stored = self._cache.get_many({key: True})[key]
         if stored is None:
@@ -89,6 +88,10 @@ class LoadedObjects:
                     del self._objects[key, program]
 
     def _place_of(self, key: str) -> tuple[str, weakref.ref[Any] | None]:
+        if (code := unpickling.running()) is not None and (
+            place := (key, weakref.ref(code))
+        ) in self._objects:
+            return place
         program = self._current_program()
         return key, None if program is None else weakref.ref(program)
 
@@ -100,8 +103,11 @@ class LoadedObjects:
         loaded = self._objects.get(place)
         is_new = False
         if loaded is None or loaded.version != version or will_be_cached:
-            with unpickling.recording(unpickling.SentCode()) as code:
-                loaded = _LoadedObject(load_object(stored), version, size_of(stored), code)
+            code = unpickling.running()
+            uses = 0 if code is None else code.uses
+            loaded = _LoadedObject(load_object(stored), version, size_of(stored))
+            if code is not None and code.uses != uses:
+                place = key, weakref.ref(code)
             is_new = True
         loaded.used_at = time.monotonic()
         with self._lock:
@@ -109,7 +115,6 @@ class LoadedObjects:
             self._objects[place] = loaded
             while is_new and self._is_over_limit():
                 removed.append(self._objects.popitem(last=False)[1])
-        unpickling.replay(loaded.code)
         return loaded.obj
 
     def _is_over_limit(self) -> bool:

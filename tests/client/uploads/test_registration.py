@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -112,11 +113,12 @@ def test_a_function_with_other_objects_is_always_sent_again() -> None:
 
 @pytest.mark.parametrize("extra", [None, bytearray(1)])
 def test_one_hint_names_a_large_variable_of_many_submits(
-    extra: Any, caplog: pytest.LogCaptureFixture
+    extra: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(registration, "_large_checks", Counter())
     prices = [extra, *range(200_000)]
     latest, function = LatestFunctions(lambda *_: object()), lambda: prices[0]
     for count in range(1, 2 * CHECKS_BEFORE_HINT):
         latest.of(function)
         assert len(caplog.messages) == (count >= CHECKS_BEFORE_HINT)
-    assert "the variable 'prices'" in caplog.text and "client.function(" in caplog.text
+    assert "the variable 'prices'" in caplog.text and "client.share(" in caplog.text

@@ -121,7 +121,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Loaded
     monkeypatch.setattr(unpickling, "program_modules", None)
     programs = LoadedPrograms(tmp_path / "programs", lambda name: b"")
     yield programs
-    programs.enter(None, {})
+    programs.enter(None)
 
 
 @pytest.mark.parametrize("is_loaded", [False, True])
@@ -139,7 +139,7 @@ def test_removed_files_of_a_program_are_unpacked_again(
     assert program is not None
     path = program.folder / removed if removed else tmp_path
     shutil.rmtree(path) if path.is_dir() else path.unlink()
-    programs.enter(program if is_loaded else programs.of(value, "next run"), {})
+    programs.enter(program if is_loaded else programs.of(value, "next run"))
     assert importlib.import_module("its.late").first == 1
 
 
@@ -152,7 +152,7 @@ def test_programs_in_turns_keep_their_unsent_modules(tmp_path: Path, programs: L
         loaded[name] = programs.of(cb.Value(sources=sources.pack(manifest, {}).archive))
     for turn in 1, 2:
         for name, program in loaded.items():
-            programs.enter(program, {})
+            programs.enter(program)
             turns = importlib.import_module("unsent").turns
             assert turns == [name] * turn
             turns.append(name)

@@ -8,15 +8,14 @@ import enum
 import functools
 import itertools
 import logging.handlers
-import os
 import threading
 import typing
-import uuid
 import warnings
 from unittest import mock
 
 import dask
 import numpy as np
+import plugins
 import pydantic
 import tuning
 
@@ -221,12 +220,7 @@ def changing(table):
 assert [*client.map(lambda item: item["table"][0], changing(dict.fromkeys(range(3000), 0)))] == [*range(40)]
 
 
-# %% a cache outlives changes that its function does not read
-@functools.cache
-def load_model():
-    return os.getpid(), uuid.uuid4()
-
-
+# %% a module's cache outlives the changes of the script
 class Counted:
     instances = 0
 
@@ -238,7 +232,7 @@ class Counted:
 
 
 def predict(item):
-    return load_model(), item.seen(), options
+    return plugins.load(), item.seen(), options
 
 
 loads = set()
@@ -379,8 +373,8 @@ class Line(pydantic.BaseModel):
 
 assert client.submit(lambda: Basket(user=UserId(1), line={"count": "2"})).result().line == Line(count=2)
 
-# %% a change in a large variable is noticed, until a hint says that it is not
-large = [0] * 10_000
+# %% a change in a large variable is always noticed, and a hint says that this is slow
+large = [0] * 100_000
 
 
 class Reader:
@@ -388,12 +382,12 @@ class Reader:
         return large[0]
 
 
+logging.getLogger("ray_sched").addHandler(hints := logging.handlers.BufferingHandler(100))
 read, read_first = client.function(lambda: large[0]), client.function(lambda reader: reader.first())
 for large[0] in range(3):
     assert read().result() == large[0]
 for large[0] in range(15):
     assert read_first(Reader()).result() == large[0]
-logging.getLogger("ray_sched").addHandler(hints := logging.handlers.BufferingHandler(100))
-for _ in range(15):
-    read().result()
+for large[0] in range(15):
+    assert read().result() == large[0]
 assert ["'large'" in each.getMessage() for each in hints.buffer] == [True]

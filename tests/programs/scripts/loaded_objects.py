@@ -41,8 +41,14 @@ assert set(client.map(version_of, [table] * 20)) == {version}
 
 model = client.share(Model(), copy=False)
 loads = {client.submit(load_of, model).result() for _ in range(10)}
-loads.update(client.map(lambda nested: load_of(nested["model"]), [{"model": model}] * 20))
-assert len(loads) == len(dict(loads)), "each executor loads it once"
+of_map = {*client.map(lambda nested: load_of(nested["model"]), [{"model": model}] * 20)}
+for each in loads, of_map:
+    assert len(each) == len(dict(each)), "an executor loads it once for each function, with its classes"
+
+model = client.share(tables.Table(padding=bytes(100_000)), copy=False)
+loads = {client.submit(lambda table: (os.getpid(), id(table)), model).result() for _ in range(10)}
+loads.update(client.map(lambda nested: (os.getpid(), id(nested["model"])), [{"model": model}] * 20))
+assert len(loads) == len(dict(loads)), "functions share an object whose class is in a module"
 
 if version == 2:
     slow = client.share(Model(load_s=1.0))

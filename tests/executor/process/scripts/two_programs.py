@@ -54,7 +54,7 @@ def settings():
 
 
 def own_settings():
-    programs.enter(first, {})
+    programs.enter(first)
     usual = settings()
     os.environ.update(TEA="green", TZ="TEA-5:30")
     os.environ.pop("PATH")
@@ -77,30 +77,30 @@ def own_settings():
     changed = settings()
     assert all(one != other for one, other in zip(usual, changed, strict=True))
     for program in (second, None):
-        programs.enter(program, {})
+        programs.enter(program)
         assert settings() == usual, settings()
         assert os.system('test -z "$TEA"') == 0
         assert random.random() != seeded[0] and np.random.rand() != seeded[1]
-    programs.enter(first, {})
+    programs.enter(first)
     assert settings() == changed, settings()
     assert (random.random(), np.random.rand()) == seeded
 
     # While a function waits for a call, another thread runs functions of other programs.
-    other = threading.Thread(target=programs.enter, args=(second, {}))
+    other = threading.Thread(target=programs.enter, args=(second,))
     other.start()
     other.join()
-    programs.enter(first, {})
+    programs.enter(first)
     assert settings() == changed, settings()
 
 
 def variables_of_an_import():
-    programs.enter(second, {})
-    programs.enter(first, {})
+    programs.enter(second)
+    programs.enter(first)
     sys.path.append("site-packages")
     import installed
 
     installed.configure()
-    programs.enter(second, {})
+    programs.enter(second)
     assert (os.environ.get("AT_IMPORT"), os.environ.get("LATER")) == ("1", None)
 
 

@@ -1,0 +1,24 @@
+"""The module of `whole_code.py`."""
+
+import functools
+import os
+import uuid
+
+scale, products, ready = 1, {}, False
+listed = []
+
+
+class Plugin:
+    def __init_subclass__(cls, *, title):
+        listed.append((title, cls))
+
+
+def times(x):
+    if x not in products:
+        products[x] = x * scale
+    return products[x]
+
+
+@functools.cache
+def load():
+    return os.getpid(), uuid.uuid4()

@@ -1,0 +1,273 @@
+"""A call never sees a state that the program has not had. A notebook runs the same cells."""
+
+# %% the start
+import functools
+import os
+import time
+import warnings
+
+import plugins
+
+import ray_sched
+
+client = ray_sched.connect(timeout_s=120)
+ITEMS = [1, 2, 3, 4] * 3
+
+
+def apply(function, *args):
+    return function(*args)
+
+
+# %% two variables hold one object
+class Parameter:
+    value = 0
+
+
+class Problem:
+    def __init__(self, parameter):
+        self.parameter = parameter
+
+    def solve(self):
+        return self.parameter.value
+
+
+gamma = Parameter()
+lasso, ridge = Problem(gamma), Problem(gamma)
+
+
+def fit_lasso(value):
+    gamma.value = value
+    return lasso.solve()
+
+
+def fit_ridge(value):
+    gamma.value = value
+    return ridge.solve()
+
+
+for fit in fit_lasso, fit_ridge, fit_lasso:
+    assert [*client.map(apply, [fit] * 12, ITEMS)] == ITEMS
+    assert [*client.map(apply, [fit_lasso, fit_ridge] * 6, ITEMS)] == ITEMS
+
+
+# %% a flag says that a class attribute is loaded
+class Rates:
+    table = None
+
+
+ready = False
+
+
+def rate():
+    global ready
+    if not ready:
+        Rates.table, ready = {"tea": 3}, True
+    return Rates.table["tea"]
+
+
+def price(count):
+    return count * rate()
+
+
+def double(count):
+    return 2 * count * rate()
+
+
+for function, factor in (price, 3), (double, 6), (price, 3):
+    assert [*client.map(function, ITEMS)] == [factor * each for each in ITEMS]
+
+
+# %% a cached function sets a class attribute
+class Config:
+    scale = 1
+
+
+@functools.cache
+def load():
+    Config.scale = 10
+
+
+def first(_):
+    load()
+    return Config.scale
+
+
+def second(_):
+    load()
+    return Config.scale
+
+
+for function in first, second, first:
+    assert {*client.map(function, ITEMS)} == {10}
+
+# %% a base class fills a registry
+registry = {}
+
+
+class Model:
+    def __init_subclass__(cls):
+        registry[cls.title] = cls
+
+    def name(self):
+        return "base"
+
+
+class Tree(Model):
+    title = "tree"
+
+    def name(self):
+        return "tree"
+
+
+def rebuild(model):
+    return registry["tree"]().name(), registry["tree"] is type(model)
+
+
+assert {*client.map(rebuild, [Tree()] * 12)} == {client.submit(rebuild, Tree()).result()} == {("tree", True)}
+assert registry == {"tree": Tree}
+
+
+# %% a base class of a module lists its subclasses
+class Csv(plugins.Plugin, title="csv"):
+    def read(self):
+        return "rows"
+
+
+def read_all(plugin):
+    return [(title, cls().read(), isinstance(plugin, cls)) for title, cls in plugins.listed]
+
+
+for _ in range(2):
+    assert [*client.map(read_all, [Csv()] * 12)] == [[("csv", "rows", True)]] * 12
+    assert client.submit(lambda: len(plugins.listed)).result() == 1
+
+
+# %% an object keeps its class after that is defined again
+class Shape:
+    def name(self):
+        return "old"
+
+
+old = Shape()
+
+
+class Shape:
+    def name(self):
+        return "new"
+
+
+def both(shape):
+    return shape, Shape()
+
+
+for results in client.submit(both, old).result(), *client.map(both, [old] * 12):
+    assert [*map(type, results)] == [type(old), Shape]
+assert client.submit(lambda pair: [each.name() for each in pair], client.submit(both, old)).result() == [
+    "old",
+    "new",
+]
+
+
+# %% calls in threads keep their own variables
+class Scaled:
+    def value(self):
+        return scale
+
+
+def slowly():
+    time.sleep(0.2)
+    return scale, Scaled().value()
+
+
+in_threads, futures = client.function(slowly, threads=8), []
+for scale in range(6):  # noqa: B007
+    futures.append(in_threads())
+assert [each.result() for each in futures] == [(each, each) for each in range(6)]
+
+# %% a module keeps results that depend on its variable
+for plugins.scale in 1, 2, 3, 1:
+    assert {client.submit(plugins.times, 10).result() for _ in range(6)} == {10 * plugins.scale}
+
+# %% a flag in a module says that a variable of the script is loaded
+table = {}
+
+
+def look_up(_):
+    if not plugins.ready:
+        table["tea"], plugins.ready = offset, True
+    return table["tea"]
+
+
+for offset in range(3):
+    assert {*client.map(look_up, ITEMS)} == {offset}
+
+# %% the check for changes never stops
+stock = dict.fromkeys(range(5000), 0)
+in_stock = client.function(lambda: stock[0])
+assert {in_stock().result() for _ in range(12)} == {0}
+stock[0] = 1
+assert in_stock().result() == 1
+
+
+# %% a change that is undone does not bring back what calls have changed
+def take():
+    return stock.pop(1, None)
+
+
+for stock[0] in [1, 2] * 6:
+    assert client.submit(take).result() == 0
+
+# %% functions share the cache of a module, whatever the script changes
+loads = set()
+for offset in range(6):
+    loads.add(client.submit(lambda: (plugins.load(), offset)).result()[0])  # noqa: B023
+    loads.add(client.submit(apply, plugins.load).result())
+assert len(loads) == len(dict(loads))
+
+
+# %% the functions of a DAG and a job have the definitions of their arguments
+def with_scale(obj, value):
+    global scale
+    scale = value
+    return obj.value()
+
+
+remote = client.function(with_scale)
+make, check = client.function(lambda: Scaled()), client.function(lambda obj: type(obj) is Scaled)  # noqa: PLW0108
+assert client.dag(lambda obj: remote(obj, 7))(Scaled()).result() == remote.enqueue(Scaled(), 7).result() == 7
+assert client.dag(lambda: check(make()))().result()
+
+# %% code that finds definitions without naming them gets a warning
+with warnings.catch_warnings(record=True) as caught:
+    assert client.submit(lambda: len(Model.__subclasses__())).result() == 1
+    client.submit(lambda: globals().get("offset")).result()
+assert ["globals()" in str(each.message) for each in caught] == [True]
+
+
+class Square(Shape):
+    pass
+
+
+with warnings.catch_warnings(record=True) as caught:
+    client.submit(lambda: len(Shape.__subclasses__())).result()
+assert ["may lack Square" in str(each.message) for each in caught] == [True]
+
+# %% a sweep frees its earlier versions
+samples, settings = [each / 2 for each in range(800_000)], {"number": 0}
+
+
+def memory_mb():
+    with open("/proc/self/statm") as file:
+        return os.getpid(), int(file.read().split()[1]) * os.sysconf("SC_PAGESIZE") / 1e6
+
+
+def measure():
+    return samples[2] + settings["number"], memory_mb()
+
+
+on_one, sizes = client.function(measure, affinity="sweep"), {}
+for settings["number"] in range(60):
+    result, (pid, size) = on_one().result()
+    assert result == 1 + settings["number"]
+    sizes.setdefault(pid, []).append(size)
+assert all(max(each) - each[0] < 100 for each in sizes.values()), sizes
