@@ -275,7 +275,7 @@ class SourceLines(_message.Message):
     def __init__(self, file: _Optional[str] = ..., first: _Optional[int] = ..., text: _Optional[str] = ..., functions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Arguments(_message.Message):
-    __slots__ = ("values", "keywords", "hash", "dependencies", "called_with", "indexes", "inputs", "definitions")
+    __slots__ = ("values", "keywords", "hash", "dependencies", "called_with", "indexes", "inputs")
     class InputsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -290,7 +290,6 @@ class Arguments(_message.Message):
     CALLED_WITH_FIELD_NUMBER: _ClassVar[int]
     INDEXES_FIELD_NUMBER: _ClassVar[int]
     INPUTS_FIELD_NUMBER: _ClassVar[int]
-    DEFINITIONS_FIELD_NUMBER: _ClassVar[int]
     values: _containers.RepeatedCompositeFieldContainer[Value]
     keywords: _containers.RepeatedScalarFieldContainer[str]
     hash: bytes
@@ -298,8 +297,7 @@ class Arguments(_message.Message):
     called_with: _containers.RepeatedScalarFieldContainer[str]
     indexes: _containers.RepeatedScalarFieldContainer[int]
     inputs: _containers.ScalarMap[str, bytes]
-    definitions: bytes
-    def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ..., dependencies: _Optional[_Iterable[_Union[_shared_pb2.KeyVersion, _Mapping]]] = ..., called_with: _Optional[_Iterable[str]] = ..., indexes: _Optional[_Iterable[int]] = ..., inputs: _Optional[_Mapping[str, bytes]] = ..., definitions: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ..., dependencies: _Optional[_Iterable[_Union[_shared_pb2.KeyVersion, _Mapping]]] = ..., called_with: _Optional[_Iterable[str]] = ..., indexes: _Optional[_Iterable[int]] = ..., inputs: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class FunctionCall(_message.Message):
     __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "depth")
