@@ -288,7 +288,7 @@ def test_a_group_in_an_existing_ray_cluster(started: list[str]) -> None:
     foreground = Up(*there, "--executors", "0")
     foreground.wait_for("Stop it with Ctrl-C")
     watching = Foreground(*RAY_SCHED, "status", "--watch", *there)
-    watching.wait_for(f"Group {NEIGHBOUR}: 7 actors, 0 executors, 0 DAGs, 0 functions\n")
+    watching.wait_for(f"Group {NEIGHBOUR}: 7 actors, 0 executors, 0 DAGs, 1 function\n")  # it is persisted
     watching.signal(signal.SIGINT)
     assert watching.wait() == 130
     foreground.signal(signal.SIGINT)

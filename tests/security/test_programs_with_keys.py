@@ -98,4 +98,4 @@ def test_a_django_project_with_the_keys_in_its_folder(
             eventually(lambda: database.execute(rows).fetchone() == (0,), "the outbox is empty")
             (release,) = client._ask_for_apps(AppRequest(name="shop"))
             listed = str(client._files_at(release.files))
-            assert "group.key" in listed and "key_secret" not in listed
+            assert "settings.py" in listed and ".key" not in listed
