@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import time
 from collections.abc import Callable
 
@@ -24,3 +25,10 @@ def eventually(
         waited_s = time.monotonic() - began
         assert waited_s < timeout_s, f"{what}: not within {timeout_s:g} s {details()}"
         time.sleep(min(0.02 + waited_s / 20, 0.5))
+
+
+def is_readable(file, timeout_s: float = WAIT_S) -> bool:
+    """Wait until a file or descriptor is readable; it may be beyond what `select.select` takes."""
+    poll = select.poll()
+    poll.register(file, select.POLLIN)
+    return bool(poll.poll(timeout_s * 1e3))

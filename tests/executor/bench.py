@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import select
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -31,13 +30,6 @@ from tests.wire.fakes import Mailbox, Pusher
 _ids = itertools.count(1)
 both_ways = pytest.mark.parametrize("bench", ["original", "ingress"], indirect=True)
 """Runs a test twice: `Bench.call` and `Bench.call_dag` send messages of the Cloudburst protocol, or runs."""
-
-
-def is_readable(descriptor: int) -> bool:
-    """Wait until a descriptor is readable; it may be beyond what `select.select` takes."""
-    poll = select.poll()
-    poll.register(descriptor, select.POLLIN)
-    return bool(poll.poll(WAIT_S * 1e3))
 
 
 class Bench:

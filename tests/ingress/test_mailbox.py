@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import os
-import select
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from ray_sched.ingress.mailbox import Mailbox
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, is_readable
 
 
 def readable(mailbox: Mailbox[int], timeout_s: float = WAIT_S) -> bool:
-    return bool(select.select([mailbox.waker], [], [], timeout_s)[0])
+    return is_readable(mailbox.waker, timeout_s)
 
 
 def test_items_are_taken_once_and_in_order() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import socket
 import time
 import uuid
@@ -16,7 +15,7 @@ from hypothesis import strategies as st
 from ray_sched.wire import local_channels
 from ray_sched.wire.local_channels import LENGTH, LocalChannel, LocalListener, connect
 from ray_sched.wire.sockets import HIGH_WATER_MARK
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, is_readable
 
 LIMIT = 1 << 24
 
@@ -35,7 +34,7 @@ def pair(max_bytes=LIMIT):
 def read(channel, count):
     """Return this many messages, or those before the channel's end."""
     while len(channel.received) < count:
-        assert select.select([channel], [], [], WAIT_S)[0]
+        assert is_readable(channel)
         if not channel.read():
             break
     return [*channel.received]

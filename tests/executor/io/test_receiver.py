@@ -27,8 +27,7 @@ from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.message_types import RUN
 from ray_sched.wire.ports import WIDE, tcp
 from tests.addresses import module_address
-from tests.executor.bench import is_readable
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, is_readable
 from tests.wire.fakes import Pusher
 
 IP = module_address(__name__)
