@@ -4,9 +4,10 @@ A counter is a vector clock. Each writer has its own entries, which only grow, a
 value of each. A set is a set lattice. A dictionary is a set of its keys, and one store key for each value,
 where the last write wins.
 
-A writer must notice that a counter was deleted, or it would write its earlier sums again. So a counter has a
-second store key with a random generation, which is deleted with it. A writer that finds another generation
-there continues with new entries.
+A writer may write its earlier sums again after a counter was deleted. So each entry names a random
+generation, and counts only while a second store key has that generation. That key is deleted with the
+counter. It holds a set, because several writers may create a counter at once. Entries of 0.7 name none, and
+always count.
 """
 
 from __future__ import annotations
@@ -34,15 +35,16 @@ DIGIT_BITS: Final = 16
 HIGHEST: Final = 2**32 - 1
 HINT: Final = dumps("a counter: read it with client.counter(key).value")
 """The value at a counter's store key, beside the clock."""
-GENERATION: Final = "/~generation"
+GENERATIONS: Final = "/~generations"
 """The suffix of a counter's second store key."""
+_GENERATION_OF_0_7: Final = "/~generation"
 REMEMBERED_DICTIONARIES: Final = 10_000
 
 
 class _Writer:
     """The entries that one client or executor has in one generation of a counter."""
 
-    def __init__(self, generation: bytes) -> None:
+    def __init__(self, generation: str) -> None:
         self.generation = generation
         self._name = os.urandom(8).hex()
         self._totals: Counts[str] = Counts()
@@ -53,7 +55,7 @@ class _Writer:
         changed = {}
         while rest:
             digit = rest & (1 << DIGIT_BITS) - 1
-            entry = f"{self._name}{sign}{place}"
+            entry = f"{self.generation}:{self._name}{sign}{place}"
             if self._totals[entry] + digit > HIGHEST:  # continue with new entries
                 self._name = os.urandom(8).hex()
                 continue
@@ -92,35 +94,46 @@ class State:
     def add(self, key: str, number: int) -> None:
         if not number:
             return
-        stored = self.kvs.get_bytes(key + GENERATION)
+        generations = _generations_in(self.kvs.get(key + GENERATIONS))
+        if not generations:
+            _of_type(key, self.kvs.get(key), SingleCausal, "counter")
+            generations = {os.urandom(8).hex()}
+            self.kvs.put(key + GENERATIONS, set_lattice(generations))
         with self._lock:
             writer = self._writers.get(key)
-            if writer is None or writer.generation != stored:
-                writer = self._writers[key] = _Writer(stored or dumps(os.urandom(16).hex()))
+            if writer is None or writer.generation not in generations:
+                writer = self._writers[key] = _Writer(min(generations))
             changed = writer.add(number)
         self.kvs.put(key, SingleCausal(changed, frozenset([HINT])))
-        if stored is None:
-            self.kvs.put_bytes(key + GENERATION, writer.generation)
 
     def total(self, key: str) -> int:
-        held = _of_type(key, self.kvs.get(key), SingleCausal, "counter")
+        found = self.kvs.get_many([key, key + GENERATIONS])
+        held = _of_type(key, found[key], SingleCausal, "counter")
+        generations = _generations_in(found[key + GENERATIONS])
         total = 0
         for entry, count in held.vector_clock.items() if held is not None else ():
-            _, sign, place = entry.rpartition("+" if "+" in entry else "-")
-            total += (count if sign == "+" else -count) << DIGIT_BITS * int(place)
+            generation = entry.rpartition(":")[0]
+            if not generation or generation in generations:
+                _, sign, place = entry.rpartition("+" if "+" in entry else "-")
+                total += (count if sign == "+" else -count) << DIGIT_BITS * int(place)
         return total
 
     def delete(self, key: str) -> bool:
         """Delete a value, counter, set or dictionary, with all its store keys. Return whether it existed."""
         held = self.kvs.get(key)
-        if isinstance(held, SingleCausal):
-            self.kvs.remove(key + GENERATION)
-        elif isinstance(held, SetLattice):
+        if isinstance(held, SetLattice):
             with contextlib.suppress(BadMessageError):  # it is a set
                 SharedDict(self, key).clear()
             self.kvs.remove(key + MIGRATED)
         self.kvs.remove(key)
+        if isinstance(held, SingleCausal):  # last, so that no generation outlives its entries
+            self.kvs.remove(key + GENERATIONS)
+            self.kvs.remove(key + _GENERATION_OF_0_7)
         return held is not None
+
+
+def _generations_in(held: Lattice | None) -> set[str]:
+    return set(map(loads, held.values)) if isinstance(held, SetLattice) else set()
 
 
 def _state_of(client: Any) -> State:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Callable
 from decimal import Decimal
 from fractions import Fraction
 from http import HTTPStatus
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pytest
 
 from ray_sched.client.dictionary_migration import MIGRATED
-from ray_sched.client.state import GENERATION, Counter, SharedDict, SharedSet, State
+from ray_sched.client.state import GENERATIONS, HINT, Counter, SharedDict, SharedSet, State
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import SetLattice, SingleCausal
@@ -40,7 +42,57 @@ def test_a_deleted_counter_starts_at_zero_for_all_its_writers(client: KvsClient)
         Counter(second, "hits").add(10)
         assert Counter(deleter, "hits").value == 11
         deleter.delete("hits")
-        assert client.existing(["hits", "hits" + GENERATION]) == []
+        assert client.existing(["hits", "hits" + GENERATIONS]) == []
+
+
+def before_request(client: KvsClient, number: int, overtake: Callable[[], object]) -> State:
+    """Return a state that is overtaken by another program before one of its requests to the store."""
+    requests = itertools.count()
+
+    class Overtaken:
+        def __getattr__(self, name: str) -> Any:
+            if next(requests) == number:
+                overtake()
+            return getattr(client, name)
+
+    return state_of(cast(KvsClient, Overtaken()))
+
+
+@pytest.mark.parametrize("request_number", [4, 5])
+def test_a_deletion_during_an_addition_is_final(client: KvsClient, request_number: int) -> None:
+    hits = Counter(before_request(client, request_number, lambda: state_of(client).delete("hits")), "hits")
+    for number in 100, 10, 1:
+        hits.add(number)
+    assert hits.value in (1, 11)
+
+
+@pytest.mark.parametrize("request_number", range(4))
+def test_an_addition_during_a_deletion_restores_nothing(client: KvsClient, request_number: int) -> None:
+    hits = Counter(state_of(client), "hits")
+    hits.add(100)
+    before_request(client, request_number, lambda: hits.add(10)).delete("hits")
+    left = hits.value
+    hits.add(1)
+    assert left in (0, 10) and hits.value == left + 1
+
+
+@pytest.mark.parametrize("request_number", range(4))
+def test_two_writers_create_a_counter_at_once(client: KvsClient, request_number: int) -> None:
+    other = Counter(state_of(client), "hits")
+    hits = Counter(before_request(client, request_number, lambda: other.add(10)), "hits")
+    hits.add(1)
+    other.add(100)
+    assert hits.value == 111
+
+
+def test_a_counter_of_version_0_7_continues(client: KvsClient) -> None:
+    client.put("hits", SingleCausal({"0123456789abcdef+0": 5, "0123456789abcdef-0": 2}, frozenset([HINT])))
+    client.put_bytes("hits/~generation", dumps("ab" * 16))
+    state = state_of(client)
+    Counter(state, "hits").add(1)
+    assert Counter(state, "hits").value == 4
+    state.delete("hits")
+    assert client.existing(["hits", "hits/~generation", "hits" + GENERATIONS]) == []
 
 
 def test_a_counter_does_not_grow_with_its_additions(client: KvsClient) -> None:
