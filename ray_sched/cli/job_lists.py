@@ -82,7 +82,7 @@ def _schedule_row(each: Schedule) -> Sequence[str]:
 
 
 def _local(time: datetime | None) -> str:
-    return "-" if time is None else f"{time.astimezone():%Y-%m-%d %H:%M:%S}"
+    return "-" if time is None else f"{time.astimezone():%Y-%m-%d %H:%M:%S %Z}"
 
 
 def _json(item: Job | Failures | Schedule | Release) -> str:

@@ -68,7 +68,7 @@ def list_tokens(host: str | None, keys: Path | None, as_json: bool) -> None:
             )
         else:
             click.echo(
-                f"{each.name:{width}}  {created.astimezone():%Y-%m-%d %H:%M:%S}  {', '.join(each.allowed)}"
+                f"{each.name:{width}}  {created.astimezone():%Y-%m-%d %H:%M:%S %Z}  {', '.join(each.allowed)}"
             )
 
 

@@ -48,4 +48,4 @@ def as_text(report: dict[str, Any]) -> str:
 
 
 def _clock(at: float) -> str:
-    return time.strftime("%H:%M:%S", time.localtime(at)) + f".{int(at * 1000) % 1000:03d}"
+    return time.strftime(f"%H:%M:%S.{int(at * 1000) % 1000:03d} %Z", time.localtime(at))

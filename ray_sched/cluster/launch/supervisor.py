@@ -404,7 +404,9 @@ def _main() -> int:
     descriptor = int(sys.argv[1])
     config, drain_s, calls_first_s = pickle.load(sys.stdin.buffer)
     logging.basicConfig(
-        level=config.log_level, format="%(asctime)s level=%(levelname)s supervisor %(message)s"
+        level=config.log_level,
+        format="%(asctime)s level=%(levelname)s supervisor %(message)s",
+        datefmt="%Y-%m-%d %H:%M:%S %Z",
     )
     os.set_inheritable(descriptor, False)
     pipe = os.fdopen(descriptor, "w")
