@@ -12,14 +12,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 
-def write_wheel(folder: Path, name: str, version: str, *requires: str) -> Path:
-    """Write a wheel whose only module has the constant VERSION, and return its path."""
+def write_wheel(folder: Path, name: str, version: str, *requires: str, code: str = "") -> Path:
+    """Write a wheel, and return its path. Its module has the constant VERSION, which its command prints."""
     needs = "".join(f"Requires-Dist: {each}\n" for each in requires)
     info = f"{name}-{version}.dist-info"
     files = {
-        f"{name}.py": f"VERSION = {version!r}\n",
+        f"{name}.py": f"VERSION = {version!r}\ndef main(): print(VERSION)\n{code}",
         f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{needs}",
         f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+        f"{info}/entry_points.txt": f"[console_scripts]\n{name} = {name}:main\n",
     }
     path = folder / f"{name}-{version}-py3-none-any.whl"
     with zipfile.ZipFile(path, "w") as wheel:
@@ -27,6 +28,23 @@ def write_wheel(folder: Path, name: str, version: str, *requires: str) -> Path:
             wheel.writestr(file, text)
         wheel.writestr(f"{info}/RECORD", "".join(f"{file},,\n" for file in [*files, f"{info}/RECORD"]))
     return path
+
+
+def write_source(folder: Path, name: str, version: str, tool: str = "") -> None:
+    """Write a source package. With the requirement `tool`, its module's TOOL is that tool's version."""
+    backend = f"""
+import pathlib, wheels, {tool.partition("=")[0] or "sys"} as tool
+def build_wheel(folder, config_settings=None, metadata_directory=None):
+    code = f"TOOL = {{getattr(tool, 'VERSION', None)!r}}"
+    return wheels.write_wheel(pathlib.Path(folder), {name!r}, {version!r}, code=code).name
+"""
+    folder.mkdir(exist_ok=True)
+    (folder / "wheels.py").write_text(Path(__file__).read_text())
+    (folder / "backend.py").write_text(backend)
+    (folder / "pyproject.toml").write_text(
+        f"[build-system]\nrequires = {[tool] if tool else []}\n"
+        "build-backend = 'backend'\nbackend-path = ['.']"
+    )
 
 
 def hash_option(wheel: Path) -> str:

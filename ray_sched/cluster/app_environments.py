@@ -2,14 +2,15 @@
 
 Ray would copy the group's whole environment for each list of packages, and keep the copy only as long as the
 cluster. `down` would have to delete all copies, and `up` to install everything again. Such a group has one
-machine, so it builds the environments itself, in its state folder. Each has only the additional packages, and
-finds the others in the group's environment.
+machine, so it builds the environments itself, in its state folder.
+
+Each is a plain virtual environment with all packages of a lock (`package_locks.py`). The group's packages
+come last on its search path, for Ray, ray_sched, and whatever the requirements do not reach.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import hashlib
 import json
 import os
@@ -20,14 +21,13 @@ import subprocess
 import sys
 import sysconfig
 import threading
-import venv
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from ray_sched.cluster.launch.processes import machine_id
 from ray_sched.cluster.launch.running_groups import state_folder
-from ray_sched.code.requirements import OF_GROUP
+from ray_sched.code.requirements import OF_GROUP, without_group_packages
 from ray_sched.errors import DeployError
 
 KEPT: Final = 5
@@ -39,16 +39,67 @@ _locks: Final[dict[Path, threading.Lock]] = {}
 """By folder: held while an environment is built or deleted."""
 
 
-class AppEnvironment:
-    """The environment for a `runtime_env` with the mapping `pip`."""
+class VirtualEnvironment:
+    """A virtual environment. Its methods raise DeployError with the output of a command, or OSError."""
+
+    def __init__(self, folder: Path, variables: Mapping[str, str], timeout_s: float) -> None:
+        self.folder = folder
+        self.python = str(folder / "bin/python")
+        bases = dict.fromkeys(("base", "platbase"), str(folder))
+        self.packages = Path(sysconfig.get_path("purelib", "posix_prefix", bases))
+        self.variables = variables
+        self._timeout_s = timeout_s
+
+    def create(self, pip_version: str | None) -> None:
+        """Create the environment with only pip, which reads the same configuration as the group's."""
+        shutil.rmtree(self.folder, ignore_errors=True)
+        self.folder.mkdir(mode=0o700, parents=True)
+        self.run(sys.executable, "-m", "virtualenv", "--no-periodic-update", "--no-setuptools", ".")
+        (self.folder / "pip.conf").symlink_to(Path(sys.prefix, "pip.conf"))
+        if pip_version:
+            self.pip("install", f"pip{pip_version}")
+
+    def write(self, name: str, lines: Iterable[str]) -> str:
+        """Write a requirements file, and return its name."""
+        (self.folder / name).write_text("\n".join(lines), "utf-8-sig")
+        return name
+
+    def pip(self, *arguments: str) -> None:
+        # Without -I, pip would count the packages on PYTHONPATH as installed.
+        self.run(self.python, "-I", "-m", "pip", "--disable-pip-version-check", *arguments)
+
+    def run(self, *command: str) -> None:
+        try:
+            subprocess.run(
+                command,
+                cwd=self.folder,
+                env=self.variables,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                errors="replace",
+                timeout=self._timeout_s,
+                check=True,
+            )
+        except subprocess.CalledProcessError as error:
+            raise DeployError(error.stdout) from None
+        except subprocess.TimeoutExpired:
+            raise DeployError(f"the installation did not finish within {self._timeout_s} s") from None
+
+
+class AppEnvironment(VirtualEnvironment):
+    """The environment for a `runtime_env` whose mapping `pip` has the lines of a lock."""
 
     def __init__(self, group: str, runtime_env: Mapping[str, Any]) -> None:
         self._runtime_env = runtime_env
-        content = json.dumps([runtime_env["pip"], _group_environment()], sort_keys=True)
-        self.folder = _folder_of(group) / hashlib.sha256(content.encode()).hexdigest()[:16]
-        self._python = str(self.folder / "bin/python")
-        bases = dict.fromkeys(("base", "platbase"), str(self.folder))
-        self._packages = Path(sysconfig.get_path("purelib", "posix_prefix", bases))
+        content = json.dumps(
+            [runtime_env["pip"], sys.version, sys.base_prefix, site_folders()], sort_keys=True
+        )
+        super().__init__(
+            _folder_of(group) / hashlib.sha256(content.encode()).hexdigest()[:16],
+            {**os.environ, **runtime_env.get("env_vars", {})},
+            runtime_env["config"]["setup_timeout_seconds"],
+        )
 
     @property
     def is_built(self) -> bool:
@@ -60,7 +111,7 @@ class AppEnvironment:
         variables = dict(others.get("env_vars", {}))
         variables["PATH"] = f"{self.folder}/bin:{variables.get('PATH', '${PATH}')}"
         variables["VIRTUAL_ENV"] = str(self.folder)
-        return {**others, "py_executable": shlex.quote(self._python), "env_vars": variables}
+        return {**others, "py_executable": shlex.quote(self.python), "env_vars": variables}
 
     def build(self) -> None:
         """Install the packages, unless that is done. Raises DeployError with pip's output, or OSError."""
@@ -68,9 +119,7 @@ class AppEnvironment:
             if self.is_built:
                 return
             try:
-                self._create()
                 self._install(self._runtime_env["pip"])
-                self._remove_group_packages()
             except (DeployError, OSError):
                 shutil.rmtree(self.folder, ignore_errors=True)
                 raise
@@ -82,49 +131,17 @@ class AppEnvironment:
         with contextlib.suppress(OSError):  # it is not built
             os.utime(self.folder / _BUILT)
 
-    def _create(self) -> None:
-        venv.create(self.folder, clear=True, symlinks=True)
-        lines = [f"import site; site.addsitedir({each!a})\n" for each in site_folders()]
-        (self._packages / "group.pth").write_text("".join(lines))
-        (self.folder / "pip.conf").symlink_to(Path(sys.prefix, "pip.conf"))
-
     def _install(self, options: Mapping[str, Any]) -> None:
-        if version := options.get("pip_version"):
-            self._pip("install", f"pip{version}")
-        file = self.folder / "requirements.txt"
-        file.touch(mode=0o600)
-        file.write_text("\n".join(options["packages"]), "utf-8-sig")
-        self._pip("install", "-r", file.name, *options["pip_install_options"])
-        if options.get("pip_check"):
-            self._pip("check")
-
-    def _remove_group_packages(self) -> None:
-        """Remove copies of Ray and ray_sched. pip installs one from a URL even if the group has it."""
-        for name in OF_GROUP:
-            module = name.replace("-", "_")
-            if any(self._packages.glob(f"{module}-*-info")):
-                self._pip("uninstall", "--yes", name)
-            if (self._packages / module / "__init__.py").exists():
+        self.create(options.get("pip_version"))
+        file = self.write("requirements.txt", without_group_packages(options["packages"]))
+        self.pip("install", "-r", file, *options["pip_install_options"])
+        for module in (name.replace("-", "_") for name in OF_GROUP):
+            if (self.packages / module / "__init__.py").exists():
                 raise DeployError(f"a package has its own copy of {module}: remove it from the requirements")
-
-    def _pip(self, *arguments: str) -> None:
-        timeout_s = self._runtime_env["config"]["setup_timeout_seconds"]
-        try:
-            subprocess.run(
-                [self._python, "-m", "pip", "--disable-pip-version-check", *arguments],
-                cwd=self.folder,
-                env={**os.environ, **self._runtime_env.get("env_vars", {})},
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                errors="replace",
-                timeout=timeout_s,
-                check=True,
-            )
-        except subprocess.CalledProcessError as error:
-            raise DeployError(error.stdout) from None
-        except subprocess.TimeoutExpired:
-            raise DeployError(f"pip did not finish within {timeout_s} s") from None
+        lines = [f"import site; site.addsitedir({each!a})\n" for each in site_folders()]
+        (self.packages / "~group.pth").write_text("".join(lines))  # Python reads these files in order
+        if options.get("pip_check"):
+            self.pip("check")
 
 
 def remove_unused(group: str, used: Collection[AppEnvironment]) -> None:
@@ -157,10 +174,3 @@ def _folder_of(group: str) -> Path:
 def site_folders() -> list[str]:
     """Return the folders of the group's packages, in the order of the search path."""
     return [each for each in sys.path if each in (*site.getsitepackages(), site.getusersitepackages())]
-
-
-@functools.cache
-def _group_environment() -> list[str]:
-    """Return what identifies the group's Python and packages. pip leaves out what it finds there."""
-    installed = [str(each) for folder in site_folders() for each in Path(folder).glob("*-info")]
-    return [sys.version, sys.base_prefix, *sorted(installed)]

@@ -12,15 +12,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from ray_sched.cluster import ray_nodes
+from ray_sched.cluster import package_locks, ray_nodes
 from ray_sched.cluster.app_environments import AppEnvironment
-from ray_sched.cluster.app_packages import Installation, own_environment, with_requirements
+from ray_sched.cluster.app_packages import Installation, is_built_here, with_lock, with_requirements
 from ray_sched.cluster.messages import WantedRelease
 from ray_sched.config import Config, KindConfig
 from ray_sched.config.cores import usable_cores
 from ray_sched.core.backoff import Backoff
 from ray_sched.core.scheduling.scaling import Scaling
 from ray_sched.errors import InvalidArgumentError
+from ray_sched.wire.apps_pb2 import PackageLock
 from ray_sched.wire.kinds import CPU, GPU, is_nameless
 
 MAX_CRASHES: Final = 2
@@ -64,11 +65,15 @@ class KindState:
 
     @property
     def awaits_packages(self) -> bool:
-        return self.installation is not None and not self.installation.has_succeeded
+        return self.installation is not None and not self.installation.is_installed
 
     @property
     def is_spare(self) -> bool:
         return self.release is not None and self.release.is_spare
+
+    @property
+    def is_draining(self) -> bool:
+        return self.release is not None and self.release.is_draining
 
     def release_packages(self) -> None:
         """Note that the release no longer needs its packages."""
@@ -125,11 +130,12 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
         )
     of_kind = config.kinds[wanted.kind]
     try:
-        settings = with_requirements(of_kind, wanted.requirements, wanted.timeout_s)
+        settings, is_locked = _settings_of(of_kind, wanted)
     except InvalidArgumentError as error:
         return KindState(KindConfig(), Scaling(name, 0), 0, 0, str(error), release=wanted)
-    has_packages = settings is not of_kind
-    if environment := own_environment(config, settings) if has_packages else None:
+    environment = None
+    if is_locked and is_built_here(config, of_kind):
+        environment = AppEnvironment(config.group_name, settings.runtime_env)
         settings = replace(settings, runtime_env=environment.runtime_env())
     most: float = settings.max_count or math.inf
     if wanted.most is not None:
@@ -147,9 +153,26 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
         to_add = ray_nodes.to_add(settings, not config.ray_address)
     scaling = Scaling(name, config.executor.idle_timeout_s)
     state = KindState(settings, scaling, wanted.least, most, to_add, release=wanted, environment=environment)
-    has_spare = before is not None and before.settings == settings
-    is_new = has_packages and wanted.is_starting and not has_spare
-    if (is_new or (environment and not environment.is_built)) and not to_add:
-        nodes = [*ray_nodes.suitable_nodes(settings, not config.ray_address)] if is_new else []
-        state.installation = Installation(settings, wanted.requirements, environment, nodes)
+    if to_add or not wanted.requirements or wanted.is_draining:
+        return state
+    is_new = wanted.is_starting and not (before is not None and before.settings == settings)  # no spare
+    nodes = [*ray_nodes.suitable_nodes(settings, not config.ray_address)]
+    if not is_locked:
+        state.installation = Installation(of_kind, wanted.requirements, nodes)
+        state.installation.resolve(settings, is_here=is_built_here(config, of_kind))
+    elif is_new or (environment and not environment.is_built):
+        state.installation = Installation(of_kind, wanted.requirements, nodes if is_new else [])
+        state.installation.install(settings, environment)
     return state
+
+
+def _settings_of(kind: KindConfig, wanted: WantedRelease) -> tuple[KindConfig, bool]:
+    """Return the kind with a release's packages, and whether they are locked. Raises InvalidArgumentError."""
+    if not wanted.requirements:
+        return kind, False
+    if wanted.lock is None:
+        return with_requirements(kind, wanted.requirements, wanted.timeout_s), False
+    if package_locks.fits(lock := PackageLock.FromString(wanted.lock)):
+        return with_lock(kind, lock, wanted.timeout_s), True
+    same_versions = [*wanted.requirements, *package_locks.versions_in(lock)]
+    return with_requirements(kind, same_versions, wanted.timeout_s), False

@@ -128,6 +128,10 @@ class WantedRelease(NamedTuple):
     requirements: tuple[str, ...] = ()
     is_starting: bool = False
     """The release is not live yet. Its requirements are installed before its executor starts."""
+    lock: bytes | None = None
+    """The serialized `PackageLock` of the requirements; None until they are resolved."""
+    is_draining: bool = False
+    """The release is no longer live. It needs executors only until its running calls have ended."""
 
 
 class ReleaseSupply(NamedTuple):
@@ -144,6 +148,8 @@ class ReleaseSupply(NamedTuple):
     django: bytes | None = None
     """As in `ReleaseLoad`."""
     is_installing: bool = False
+    lock: bytes | None = None
+    """The serialized `PackageLock` to which the requirements were just resolved."""
 
 
 # --- replies ---

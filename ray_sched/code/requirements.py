@@ -14,7 +14,7 @@ import logging
 import os
 import re
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NoReturn
 from urllib.parse import unquote, urlsplit
@@ -174,9 +174,14 @@ def variable_names(requirements: Iterable[str]) -> set[str]:
     return {name for each in requirements for name in _VARIABLE.findall(each)}
 
 
+def with_variables(text: str, values: Mapping[str, str]) -> str:
+    """Return a text with the value of each `${NAME}` that has one, as pip reads it."""
+    return _VARIABLE.sub(lambda found: values.get(found[1]) or found[0], text)
+
+
 def local_path(location: str) -> str | None:
     """Return the path that pip opens on this machine, or None for a remote URL."""
-    location = _VARIABLE.sub(lambda found: os.environ.get(found[1]) or found[0], location)
+    location = with_variables(location, os.environ)
     if location.startswith("file:"):
         return unquote(urlsplit(location).path)
     return None if "://" in location else os.path.expanduser(location)

@@ -7,16 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import ray
-from ray.runtime_env import RuntimeEnv
 
-import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.client.uploads.deployments import _warn_of_packages
-from ray_sched.cluster.app_packages import failure_text, with_requirements
+from ray_sched.cluster.app_packages import failure_text, with_lock, with_requirements
+from ray_sched.cluster.executor_kinds import _settings_of
+from ray_sched.cluster.messages import WantedRelease
 from ray_sched.config import KindConfig
-from ray_sched.errors import BadMessageError, DeployError, InvalidArgumentError
-from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, ReleaseSettings
+from ray_sched.errors import DeployError, InvalidArgumentError
+from ray_sched.wire.apps_pb2 import AppRelease, PackageLock, ReleaseSettings
 from tests.apps.shop import CAPACITY, Project, RunningGroup
 from tests.commands import PATIENCE_S
 from tests.waiting import eventually
@@ -33,27 +32,27 @@ def flavoured():
 
 
 @pytest.mark.parametrize("given", [{"pip": ["a"]}, {"pip": {"packages": ["a"]}}, {"uv": ["a"]}])
-def test_requirements_extend_those_of_the_kind_within_our_bounds(given: dict[str, Any]) -> None:
+def test_requirements_extend_those_of_the_kind_and_a_lock_replaces_both(given: dict[str, Any]) -> None:
     kind = KindConfig(runtime_env={**given, "env_vars": {"N": "1"}})
     environment = with_requirements(kind, ["b"], 9000.5).runtime_env
     (installer,) = given
-    packages = environment[installer]["packages"]
-    assert packages[:2] == ["a", "b"] and f"ray=={ray.__version__}" in packages
-    assert f"ray-sched=={ray_sched.__version__}" in packages
-    assert any(each.startswith("pydantic") for each in packages)
+    assert environment[installer]["packages"] == ["a", "b"]
     assert (environment["env_vars"], environment["config"]) == ({"N": "1"}, {"setup_timeout_seconds": 9001})
-    assert with_requirements(kind, [], 1) is kind
+    assert with_lock(kind, PackageLock(lines=["c==1"]), 1).runtime_env[installer]["packages"] == ["c==1"]
+
+
+def test_another_python_resolves_the_same_versions_again() -> None:
+    lock = PackageLock(lines=["--no-index", "a==1 --hash=sha256:0"], python="cpython-27").SerializeToString()
+    kind, is_locked = _settings_of(
+        KindConfig(), WantedRelease("cpu", 1, 1, 1, requirements=("a",), lock=lock)
+    )
+    assert not is_locked and kind.runtime_env["pip"]["packages"] == ["a", "a==1"]
 
 
 @pytest.mark.parametrize(("other", "is_allowed"), [("b @ git+https://host/b@1", True), ("b==1", False)])
 def test_only_a_repository_may_lack_a_hash_in_a_file_with_hashes(other: str, is_allowed: bool) -> None:
     environment = with_requirements(KindConfig(), ["a==1 --hash=sha256:0", other], 1).runtime_env
     assert ("--no-require-hashes" in environment["pip"]["packages"]) == is_allowed
-
-
-def test_ray_accepts_a_remote_requirements_file() -> None:
-    environment = with_requirements(KindConfig(), ["-r https://host.invalid/all.txt"], 1).runtime_env
-    assert RuntimeEnv(**environment).pip_uri()
 
 
 def test_a_kind_with_another_python_takes_no_requirements() -> None:
@@ -71,18 +70,6 @@ def test_a_change_of_the_kind_gets_a_warning(caplog: pytest.LogCaptureFixture, k
     live = AppRelease(state=AppRelease.SERVING, settings=ReleaseSettings(kind="reports"))
     _warn_of_packages([live], [AppRelease(request="1", settings=ReleaseSettings(kind=kind))], "1")
     assert ("changes the kind from reports to" in caplog.text) == (kind == "cpu")
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-def test_a_group_that_would_ignore_requirements_gets_no_release(
-    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "tasty.py").write_text(APP)
-    (tmp_path / "all.txt").write_text("flavour")
-    monkeypatch.setattr(client, "_reply_patiently", lambda request: AppReleases())
-    with pytest.raises(BadMessageError, match="without requirements: upgrade it"):
-        client.deploy("tasty", folder=tmp_path, requirements="all.txt")
 
 
 @pytest.mark.slow
@@ -135,6 +122,6 @@ def test_a_full_group_stops_an_old_executor_only_after_the_installation(
         client.deploy("tasty", folder=tmp_path, requirements="all.txt", draft=True)
     version, prefix = client.function("flavoured")().result()
     assert version == "1" and prefix != sys.prefix
-    assert not any(each.settings.requirements for each in client.release_messages())
+    assert not any(each.settings.requirements or each.lock.lines for each in client.release_messages())
     client.deploy("tasty", folder=tmp_path, requirements="all.txt", draft=True)  # without the index
     assert client.function("flavoured")().result() == (version, prefix)
