@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from ray_sched.client.jobs import Failures as Failures
     from ray_sched.client.jobs import Job as Job
     from ray_sched.client.jobs import Schedule as Schedule
+    from ray_sched.client.periodic import Periodic as Periodic
     from ray_sched.client.request_builders import Continuation as Continuation
     from ray_sched.client.request_builders import DagFunction as DagFunction
     from ray_sched.client.streams import Stream as Stream
@@ -54,6 +55,7 @@ else:  # type checkers would accept any name
         "Future": "client.future",
         "Failures": "client.jobs",
         "Job": "client.jobs",
+        "Periodic": "client.periodic",
         "Progress": "runtime.current_call",
         "Release": "client.uploads.deployments",
         "RemoteFunction": "client.functions",

@@ -131,6 +131,10 @@ class IngressActor:
         """Return which of these deleted DAGs have no pending calls: see `DrainSearch.run`."""
         return self._report(lambda now: self._loop.calls.drained_dags(dags))
 
+    def waiting_jobs(self, functions: set[str]) -> dict[str, int]:
+        """Return the number of waiting jobs for those of these functions that have any."""
+        return self._report(lambda now: self._loop.calls.jobs.count_waiting(functions))
+
     def ready(self) -> dict[str, Any]:
         """Wait until the executors and DAGs are known. Raises TimedOutError."""
         if not self._loop.calls.startup.serving.wait(self._config.start_timeout_s):

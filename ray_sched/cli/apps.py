@@ -170,6 +170,11 @@ def _watch(
                 click.echo(f"{app} release {release.number} is live after {time.monotonic() - began:.1f} s.")
 
 
+_force_option = click.option(
+    "--force", is_flag=True, help="Go live even without a function that has waiting jobs. These jobs fail."
+)
+
+
 @click.command()
 @click.argument("modules", metavar="[MODULE]...", nargs=-1)
 @click.option(
@@ -271,6 +276,7 @@ def _watch(
     show_default=True,
     help="Timeout for an executor to become ready.",
 )
+@_force_option
 @host_option
 @keys_option
 def deploy(
@@ -326,15 +332,16 @@ def apps(host: str | None, keys: Path | None, as_json: bool) -> None:
     type=int,
     help="Release to roll back to.  [default: the previous live release]",
 )
+@_force_option
 @host_option
 @keys_option
-def rollback(app: str, to: int | None, host: str | None, keys: Path | None) -> None:
+def rollback(app: str, to: int | None, force: bool, host: str | None, keys: Path | None) -> None:
     """Roll back to the files, packages, environment and settings of an earlier release.
 
     This creates a new release, as `deploy` does. The command lists the data files that it cannot restore.
     """
     with connect_to(host, keys) as client, _showing_progress():
-        release = client.rollback(app, to)
+        release = client.rollback(app, to, force=force)
     click.echo(f"{app} release {release.number} is live. It is a copy of release {release.copy_of}.")
 
 

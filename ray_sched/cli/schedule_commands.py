@@ -39,7 +39,9 @@ def _json_of(kind: type, example: str) -> Callable[[object, object, str | None],
     callback=_json_of(dict, '{"order": 17}'),
     help="Keyword arguments, as a JSON object.",
 )
-@click.option("--timezone", metavar="ZONE", default="UTC", show_default=True, help="Time zone of CRON.")
+@click.option(
+    "--timezone", metavar="ZONE", help="Time zone of CRON.  [default: TIME_ZONE for a Django task, else UTC]"
+)
 @host_option
 @keys_option
 def schedule(name: str, function: str, cron: str, host: str | None, keys: Path | None, **rest: Any) -> None:

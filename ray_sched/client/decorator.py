@@ -31,17 +31,24 @@ from ray_sched.client.connecting import (
     default_client,
     one_at_a_time,
 )
-from ray_sched.client.functions import RemoteFunction, RemoteFunctionOf, plain, unless_deployed
+from ray_sched.client.functions import (
+    RemoteFunction,
+    RemoteFunctionOf,
+    check_arguments,
+    plain,
+    unless_deployed,
+)
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
+from ray_sched.client.periodic import schedules_in
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session
 from ray_sched.client.uploads.function_maker import (
     AnyResult,
     BatchDecorator,
-    BatchOptions,
+    DeclaredBatchOptions,
+    DeclaredOptions,
     Decorator,
-    FunctionOptions,
     check_keywords,
     check_threads,
     unnamed_handler,
@@ -103,43 +110,43 @@ _OF_CODE: Final = ("batch_size", "batch_wait_s", "setup", "replicas")
 
 @overload
 def function(
-    function: Callable[..., AnyResult], /, **options: Unpack[FunctionOptions]
+    function: Callable[..., AnyResult], /, **options: Unpack[DeclaredOptions]
 ) -> RemoteFunction[..., Any]: ...
 
 
 @overload
 def function(
-    function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[FunctionOptions]
+    function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[DeclaredOptions]
 ) -> RemoteFunctionOf[P, R, Coroutine[Any, Any, R]]: ...
 
 
 @overload
 def function(
-    function: Callable[P, Iterator[R]], /, **options: Unpack[FunctionOptions]
+    function: Callable[P, Iterator[R]], /, **options: Unpack[DeclaredOptions]
 ) -> RemoteFunctionOf[P, list[R], Iterator[R]]: ...
 
 
 @overload
 def function(
-    function: Callable[P, AsyncIterator[R]], /, **options: Unpack[FunctionOptions]
+    function: Callable[P, AsyncIterator[R]], /, **options: Unpack[DeclaredOptions]
 ) -> RemoteFunctionOf[P, list[R], AsyncIterator[R]]: ...
 
 
 @overload
-def function(function: Callable[P, R], /, **options: Unpack[FunctionOptions]) -> RemoteFunction[P, R]: ...
+def function(function: Callable[P, R], /, **options: Unpack[DeclaredOptions]) -> RemoteFunction[P, R]: ...
 
 
 @overload
-def function(**options: Unpack[FunctionOptions]) -> Decorator: ...
+def function(**options: Unpack[DeclaredOptions]) -> Decorator: ...
 
 
 @overload
-def function(*, batch_size: int, **options: Unpack[BatchOptions]) -> BatchDecorator: ...
+def function(*, batch_size: int, **options: Unpack[DeclaredBatchOptions]) -> BatchDecorator: ...
 
 
 @overload
 def function(
-    function: Callable[..., Any], /, *, batch_size: int, **options: Unpack[BatchOptions]
+    function: Callable[..., Any], /, *, batch_size: int, **options: Unpack[DeclaredBatchOptions]
 ) -> RemoteFunction[..., Any]: ...
 
 
@@ -152,7 +159,8 @@ def function(function: Any = None, /, **options: Any) -> Any:
 
     Args:
         function: A Python function.
-        **options: The options of `Client.function`, which include the call options.
+        **options: The options of `Client.function`, which include the call options. Also `schedule`: a cron
+            expression, a `Periodic`, or a list of them. It takes effect when the function is deployed.
 
     Raises:
         InvalidArgumentError: The object is not callable, or an option is invalid.
@@ -166,6 +174,7 @@ def function(function: Any = None, /, **options: Any) -> Any:
         send_mail.enqueue(17)
         ```
     """
+    schedules = schedules_in(options.pop("schedule", None))
     check_keywords(options)
     of_code = {name: options.pop(name, None) for name in _OF_CODE}
     around = options.pop("around", None)
@@ -192,8 +201,16 @@ def function(function: Any = None, /, **options: Any) -> Any:
         code = with_settings(with_around(decorated, around), **of_code)
         check_threads(code, of_calls)
         declaration = _Declaration(code, {**settings, "name": name}, of_calls, imported_at)
+        if schedules and name is None and decorated.__module__ != "__main__":
+            raise InvalidArgumentError(
+                f"{qualified_name(decorated)} has a schedule, so it needs a name: define it at the top "
+                "level of a module, or pass `name`"
+            )
+        for each in schedules:
+            check_arguments(decorated, each.args, each.kwargs)
         if name is not None and declarations.collected is not None:
-            declarations.collected[name] = declaration.for_release()
+            serialized = tuple(each.serialized(name) for each in schedules)
+            declarations.collected[name] = declaration.for_release()._replace(schedules=serialized)
         return DeclaredFunction(declaration)
 
     return declare if function is None else declare(function)

@@ -423,7 +423,7 @@ class Jobs(StoredValues):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
         *,
-        timezone: str = "UTC",
+        timezone: str | None = None,
     ) -> None:
         """Enqueue a periodic job whenever a cron expression matches. Replaces the schedule with that name.
 
@@ -435,11 +435,13 @@ class Jobs(StoredValues):
                 an alias such as "@daily". With six fields, the first is the second.
             args: Positional arguments for the function.
             kwargs: Keyword arguments for the function.
-            timezone: The time zone of the expression, such as "Europe/Berlin".
+            timezone: The time zone of the expression, such as "Europe/Berlin". Default: `TIME_ZONE` for a
+                Django task, and otherwise UTC.
 
         Raises:
             InvalidArgumentError: An option or an argument is invalid.
-            RefusedError: The expression or the time zone is invalid, or the disk is full.
+            RefusedError: The expression or the time zone is invalid, an app declares a schedule with this
+                name, or the disk is full.
 
         Example:
             ```python
@@ -449,7 +451,7 @@ class Jobs(StoredValues):
         schedule = pb.Schedule(
             name=check_name("a schedule", name),
             cron=check_name("a cron expression", cron),
-            timezone=check_name("a time zone", timezone),
+            timezone=None if timezone is None else check_name("a time zone", timezone),
         )
         if not isinstance(args, (list, tuple)):
             raise InvalidArgumentError(f"schedule {name!r}: args must be a tuple, got {type(args).__name__}")

@@ -6,8 +6,10 @@ adds a node. A thread of the Policy starts and stops as many as `core.scheduling
 The thread always has a call waiting in each executor, which fails within milliseconds if the executor's
 process dies. Executors are detached actors, so that a restarted Policy finds them by name.
 
-Each release is a further kind, for as long as the Scheduler wants it. After that, its executors leave when
-they have finished their calls. A *nameless release* runs functions with `setup` outside apps. Its executors
+Each release is a further kind, for as long as the Scheduler wants it. A *draining* release gets only the
+nested calls of its running calls. It scales for these, but keeps no idle executor.
+
+A *nameless release* runs functions with `setup` outside apps. Its executors
 reserve nothing, and share the resources of partners (`core/scheduling/partners.py`). So do *extra executors*,
 which take the calls that cannot share a process with running ones (`core/scheduling/displaced_calls.py`).
 
@@ -157,8 +159,8 @@ class Executors:
     def run_releases(self, wanted: Mapping[str, WantedRelease]) -> Mapping[str, ReleaseSupply] | None:
         """Replace the releases that need executors, by kind. Returns at once.
 
-        The result has the releases that were wanted a moment ago, and those that still have executors. It is
-        None until that is known.
+        The result has the releases that were wanted a moment ago and do not drain, and those that still have
+        executors. It is None until that is known.
         """
         if wanted != self._releases:
             self._releases = wanted
@@ -249,9 +251,8 @@ class Executors:
             running = {
                 each.kind for each in self._watched.values() if each.is_placed and is_release(each.kind)
             }
-            self._release_supply = {
-                kind: self._supply_of_release(kind, now) for kind in {*releases, *running}
-            }
+            lasting = {kind for kind, each in releases.items() if not each.is_draining}
+            self._release_supply = {kind: self._supply_of_release(kind, now) for kind in lasting | running}
             if running <= releases.keys():
                 self._remove_unused_environments()
         if new != self._supply:
@@ -273,6 +274,8 @@ class Executors:
         state.called_at = now if calls else state.called_at
         needed = max(needed_with_releases(calls, releases, demand.calls), demand.pins.get(kind, 0))
         least, most = state.least, self._most_of(kind)
+        if state.is_draining and (self._watched.retiring(kind) or not self._may_run_calls(kind)):
+            needed = 0
         if is_nameless(kind) and not self._watched.ready(kind):
             least, most = state.bounds_while_loading()
             needed = int(min(needed, most))
@@ -377,10 +380,7 @@ class Executors:
         ]
         least = {kind: state.least for kind, state in self._kinds.items()}
         for name in self._turns.to_leave(starved, tenants, least, now):
-            watched = self._watched[name]
-            if not watched.is_leaving and now - watched.asked_at >= SCALE_S / 4:
-                watched.asked_at = now
-                self._leave(watched, yields=True)
+            self._ask_to_leave(self._watched[name], now, yields=True)
 
     def _tenants(self) -> list[Tenant]:
         partners, is_own_cluster = self._watched.partners(), not self._config.ray_address
@@ -511,22 +511,33 @@ class Executors:
     def _follow(self, releases: Mapping[str, WantedRelease], now: float) -> None:
         """End the executors that their releases do not need or cannot use."""
         ready = Counter[str]()
+        shrinking = {kind for kind, each in releases.items() if each.is_draining and self._has_surplus(kind)}
         for name, watched in [*self._watched.items()]:
             serves_release = watched.is_placed and is_release(watched.kind) and not watched.is_leaving
             if not serves_release or (
                 is_nameless(watched.kind) and not self._follow_nameless(name, watched, now)
             ):
                 continue
+            wanted = releases.get(watched.kind)
+            is_over = wanted is None or (watched.kind in shrinking and not watched.is_extra)
             if not watched.takes_calls:
-                self._check_loading(name, watched, releases.get(watched.kind), now)
-            elif watched.kind not in releases:
-                if now - watched.asked_at >= SCALE_S / 4:
-                    watched.asked_at = now
-                    self._leave(watched)
+                self._check_loading(name, watched, None if is_over else wanted, now)
+            elif is_over:
+                self._ask_to_leave(watched, now)
             elif not watched.is_extra:
                 ready[watched.kind] += 1
                 if ready[watched.kind] > self._kinds[watched.kind].most:
-                    watched.depart()  # frees capacity for the next release
+                    self._ask_to_leave(watched, now, yields=True)  # frees capacity for the next release
+
+    def _may_run_calls(self, kind: str) -> bool:
+        """Return whether a draining release may still run a call, which could wait for a nested one."""
+        return bool(self._watched.ready(kind)) or self._watched.finishing(kind)
+
+    def _has_surplus(self, kind: str) -> bool:
+        """Return whether a draining release has more executors than its calls can use."""
+        present = sum(e.is_scaled and e.kind == kind and not e.is_leaving for e in self._watched.values())
+        needed = max(self._demand.calls.get(kind, 0), int(self._watched.finishing(kind)))
+        return present > needed or not self._may_run_calls(kind)
 
     def _check_loading(self, name: str, watched: Watched, wanted: WantedRelease | None, now: float) -> None:
         if wanted is None or (wanted.is_spare and self._places_for(watched.kind) < PLACES_FOR_SPARE):
@@ -552,7 +563,12 @@ class Executors:
             error = state.error or self._to_add_for_partner(kind)
             return ReleaseSupply(len(ready), functions, error, idle_s=now - state.called_at)
         if state.installation and state.awaits_packages:
-            return ReleaseSupply(error=state.installation.error, is_installing=True)
+            lock = None if state.is_spare else state.installation.lock  # its release may need another
+            return ReleaseSupply(
+                error=state.installation.error,
+                is_installing=True,
+                lock=None if lock is None else lock.SerializeToString(),
+            )
         if own:
             is_waiting = all(each.address is None and now - each.since >= SLOW_S for each in own)
             lacks_capacity = is_waiting and ray_nodes.may_be_full(
@@ -622,14 +638,22 @@ class Executors:
         else:
             self._watch(name, Watched(handle, True, kind, now, partner=partner, is_extra=is_extra))
 
+    def _ask_to_leave(self, watched: Watched, now: float, *, yields: bool = False) -> None:
+        """Call `_leave`, unless that was done a moment ago."""
+        if not watched.is_leaving and now - watched.asked_at >= SCALE_S / 4:
+            watched.asked_at = now
+            self._leave(watched, yields=yields)
+
     def _leave(self, watched: Watched, *, yields: bool = False) -> None:
         """End an executor if it is idle."""
         assert watched.address is not None
-        watched.is_leaving = not yields  # one that yields may work for long, and counts until then
+        # One that yields may work for long, and counts until then.
+        watched.is_leaving = watched.is_retired = not yields
 
         def on_retired(done: Future[bool]) -> None:
-            watched.is_leaving = done.exception() is None and done.result()
-            if watched.is_leaving:
+            watched.is_retired = done.exception() is None and done.result()
+            watched.is_leaving = watched.is_retired or watched.phase is ReleasePhase.WORN
+            if watched.is_retired:
                 watched.handle.depart.remote(True)
 
         self._then(self._retire(watched.address, yields), on_retired)
@@ -745,6 +769,7 @@ class Executors:
         watched.address, watched.kind, watched.backoff_s = info.address, info.kind, 0.0
         watched.is_leaving, watched.partner, watched.told = False, info.partner, None
         watched.is_extra = info.is_extra
+        watched.is_retired = False
         self._on_started(info)
         watched.has_begun = False
         may_be_spare = watched.phase is ReleasePhase.LOADING and not is_nameless(info.kind)

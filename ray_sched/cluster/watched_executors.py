@@ -34,6 +34,8 @@ class Watched:
     has_begun: bool = False
     """Whether the present process of a placed executor was told to begin."""
     is_leaving: bool = False
+    is_retired: bool = False
+    """Whether the executor leaves without any calls. Others that leave may still wait for nested calls."""
     backoff_s: float = 0.0
     """Time before the last retry."""
     asked_at: float = -math.inf
@@ -82,6 +84,15 @@ class WatchedExecutors(dict[str, Watched]):
         own = [each.info for each in self.values() if each.is_scaled and each.kind == kind]
         loads = [info.release for info in own if info and info.release]
         return [load for load in loads if load.phase is ReleasePhase.READY]
+
+    def finishing(self, kind: str) -> bool:
+        """Return whether an executor of a kind takes no more calls, but may still run some."""
+        own = (each for each in self.values() if each.is_placed and each.kind == kind)
+        return any(each.is_leaving and not each.is_retired for each in own)
+
+    def retiring(self, kind: str) -> bool:
+        """Return whether an executor of a kind was asked to leave as idle. The Ingress may still object."""
+        return any(each.is_retired for each in self.values() if each.kind == kind)
 
     def partners(self) -> set[str]:
         """Return the executors that are partners of others."""

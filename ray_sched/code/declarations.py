@@ -15,6 +15,10 @@ class Declared(NamedTuple):
     """The serialized `CallOptions` of its decorator."""
     kind: str
     """The kind of executor that it asks for."""
+    schedules: tuple[bytes, ...] = ()
+    """Serialized `Schedule`s."""
+    queue: str = ""
+    """For a Django task: the full name of its queue."""
 
 
 collected: dict[str, Declared] | None = None

@@ -6,9 +6,9 @@ import builtins
 import contextlib
 import re
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from types import ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -17,21 +17,32 @@ from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction, check_arguments
 from ray_sched.client.jobs import Job, limit_message
 from ray_sched.client.options import Options
+from ray_sched.client.periodic import Periodic
 from ray_sched.code import declarations
 from ray_sched.django.commits import send_at_commit, send_early, send_now
 from ray_sched.django.databases import check_test_run
 from ray_sched.django.framework import BaseTaskBackend, base, exceptions, task_backends
-from ray_sched.django.jobs import UNREACHABLE, TaskJob, check_deployed, is_outage, options_of
+from ray_sched.django.jobs import (
+    OF_CALLS,
+    UNREACHABLE,
+    TaskJob,
+    check_deployed,
+    check_start,
+    is_outage,
+    options_of,
+)
 from ray_sched.django.outbox import check_admitted, find_row, has_outbox
 from ray_sched.django.results import Note, add_error, as_in_project, fail, succeed, task_named
 from ray_sched.django.running import function_of
 from ray_sched.errors import AccessDeniedError, BadMessageError, CallCancelledError, ExecutionError
+from ray_sched.wire.apps_pb2 import DjangoQueue
 
-OF_CALLS: Final = ("retries", "retry_delay_s", "time_limit_s", "affinity", "threads", "num_cpus", "memory")
+T = TypeVar("T")
+
 OF_LIMITS: Final = ("concurrency", "rate")
 
 _limits: dict[tuple[Client, str], dict[str, Any]] = {}
-"""The limits that this process has set. Django makes a backend for each thread."""
+"""The limits that this process has set, or has left to a release. Django makes a backend for each thread."""
 
 
 class TaskQueue(NamedTuple):
@@ -66,16 +77,32 @@ class TaskQueues:
         """Return the name of a queue's limit, and of its pause."""
         return f"django/{self._alias}/{name}"
 
-    def names(self) -> list[str]:
-        """Return the full names of the queues that the settings have."""
-        return [*map(self.full_name, sorted({*(self._names or ["default"]), *self._own}))]
+    def names(self) -> set[str]:
+        """Return the names of the queues that the settings have."""
+        return {*(self._names or ["default"]), *self._own}
+
+    def described(self, name: str) -> DjangoQueue:
+        """Return a queue's settings, as a release has them."""
+        options, limit, _ = self.named(name)
+        message = options.message()
+        message.detached = False  # a call by the task's name may be no job
+        queue = DjangoQueue(options=message.SerializeToString())
+        if options.limit:
+            set_limit = limit_message(options.limit, limit.get("concurrency"), limit.get("rate"))
+            queue.limit = set_limit.SerializeToString()
+        return queue
 
     def options_in(self, client: Client, name: str) -> Options:
-        """Return the options of a queue's jobs. The first time, this sets the queue's limit in the group."""
+        """Return the options of a queue's jobs. They count only if the live release does not have the queue.
+
+        In that case, the first call also sets the queue's limit in the group.
+        """
         options, limit, _ = self.named(name)
         if options.limit and _limits.get((client, options.limit)) != limit:
-            with client.router.unless_primary_down():
-                client.limit(options.limit, **limit)
+            live = [each for each in client.release_messages() if each.state == each.SERVING]
+            if not any(options.queue in each.django.queue_settings for each in live):
+                with client.router.unless_primary_down():
+                    client.limit(options.limit, **limit)
             _limits[client, options.limit] = limit
         return options
 
@@ -130,15 +157,18 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         return ""
 
     @staticmethod
-    def queue_names() -> list[str]:
-        """Return the full names of the project's queues: those in its settings, and those of its tasks."""
-        names: set[str] = set()
+    def queue_settings() -> dict[str, DjangoQueue]:
+        """Return the project's queues by their full names: those in its settings, and those of its tasks."""
+        found: dict[str, DjangoQueue] = {}
         for alias in task_backends:
             with contextlib.suppress(ImproperlyConfigured):  # Django reports that when a task uses it
                 if isinstance(backend := task_backends[alias], TaskBackend):
-                    used = [task.queue_name for task in _imported_tasks() if task.backend == alias]
-                    names.update(backend.task_queues.names(), map(backend.task_queues.full_name, used))
-        return sorted(names)
+                    queues = backend.task_queues
+                    used = {task.queue_name for task in _imported_tasks() if task.backend == alias}
+                    found |= {
+                        queues.full_name(name): queues.described(name) for name in queues.names() | used
+                    }
+        return found
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Make a job of a task: at the commit if a transaction is open, and otherwise at once.
@@ -149,6 +179,7 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         self.validate_task(task)
         check_arguments(task.func, (None, *args) if task.takes_context else args, kwargs)
         job = TaskJob.new(task, args, kwargs)
+        check_start(job.note)
         result = job.note.result(task, job.id, "READY")
         if self.task_queues.named(task.queue_name).on_commit:
             send_at_commit(job, result)
@@ -183,6 +214,36 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         return result
 
 
+def periodic(
+    cron: str,
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    *,
+    timezone: str | None = None,
+    name: str | None = None,
+) -> Callable[[T], T]:
+    """Return a decorator that declares a schedule for a Django task. For the arguments see `Periodic`."""
+    schedule = Periodic(cron, args, kwargs or {}, timezone=timezone, name=name)
+
+    def declare(task: Any) -> Any:
+        if not isinstance(task, base.Task):
+            raise TypeError("@periodic needs a Django task: put it above @task")
+        check_arguments(task.func, (None, *args) if task.takes_context else args, schedule.kwargs)
+        note = Note.of_task(task, args, schedule.kwargs, None)
+        if declarations.collected is not None:
+            _declare(task)
+            declared = declarations.collected[task.module_path]
+            if not declared.queue:
+                raise ImproperlyConfigured(
+                    f"the task {task.module_path} has a schedule, so it needs ray_sched.django.Backend"
+                )
+            schedules = *declared.schedules, schedule.serialized(task.module_path, note.serialized())
+            declarations.collected[task.module_path] = declared._replace(schedules=schedules)
+        return task
+
+    return declare
+
+
 def _imported_tasks() -> Iterator[Any]:
     for module in [*sys.modules.values()]:
         for value in [*vars(module).values()] if type(module) is ModuleType else ():
@@ -191,8 +252,12 @@ def _imported_tasks() -> Iterator[Any]:
 
 
 def _declare(task: Any) -> None:
-    if declarations.collected is not None and task.module_path not in declarations.collected:
-        decorator.function(function_of(task), name=task.module_path)
+    collected, name = declarations.collected, task.module_path
+    if collected is None or name in collected:
+        return
+    decorator.function(function_of(task), name=name, priority=int(task.priority))
+    if isinstance(backend := task.get_backend(), TaskBackend):
+        collected[name] = collected[name]._replace(queue=backend.task_queues.full_name(task.queue_name))
 
 
 def _result_in_group(id: str) -> Any:

@@ -14,7 +14,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django.utils import timezone
 
@@ -23,18 +23,25 @@ from ray_sched.client.client import Client
 from ray_sched.client.future import Future
 from ray_sched.client.options import Options
 from ray_sched.core.calls.programs import ID_LENGTH, detached
+from ray_sched.core.lifecycle.options import check_options
 from ray_sched.django.databases import check_test_run, own_database
 from ray_sched.django.framework import task_backends
 from ray_sched.django.results import Note
 from ray_sched.errors import (
     AccessDeniedError,
+    BadMessageError,
     FunctionNotFoundError,
     NotRunningError,
     RaySchedError,
+    RefusedError,
     TimedOutError,
 )
 from ray_sched.runtime import nesting
 
+OF_CALLS: Final = ("retries", "retry_delay_s", "time_limit_s", "affinity", "threads", "num_cpus", "memory")
+"""The call options that a queue may have."""
+MAX_REFUSED_BYTES: Final = 100_000
+"""A refused task keeps its arguments up to this size."""
 UNREACHABLE = NotRunningError, TimedOutError
 """The errors of a group that is down, or that refuses this process."""
 
@@ -42,6 +49,11 @@ UNREACHABLE = NotRunningError, TimedOutError
 def is_outage(error: Exception) -> bool:
     """Return whether an error passes without anybody's help, when the group is back."""
     return isinstance(error, UNREACHABLE) and not isinstance(error, AccessDeniedError)
+
+
+def is_final(error: Exception) -> bool:
+    """Return whether a job is invalid. The other refusals have subclasses of `RefusedError`."""
+    return isinstance(error, BadMessageError) or type(error) is RefusedError
 
 
 class TaskJob(NamedTuple):
@@ -54,6 +66,13 @@ class TaskJob(NamedTuple):
     @classmethod
     def new(cls, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskJob:
         return cls(_new_id(), task.module_path, Note.of_task(task, args, kwargs, timezone.now()))
+
+    def refused(self, error: Exception) -> TaskJob:
+        """Return a job with the same id that only fails. It leaves out what the group may have refused."""
+        note = self.note._replace(using=self.note.using | {"run_after": None})
+        if len(self.as_json()) > MAX_REFUSED_BYTES:
+            note = note._replace(args=[], kwargs={})
+        return self._replace(note=note._replace(refusal=f"the task was refused: {error}"))
 
     def as_json(self) -> str:
         """Return what the outbox stores. Later versions must be able to read it."""
@@ -95,14 +114,27 @@ def check_deployed(client: Client, function: str) -> None:
         ) from None
 
 
-def options_of(note: Note, client: Client) -> Options:
-    """Return the options of a task's job, and set the limit of its queue if that is due."""
-    using = note.using
-    options: Options = task_backends[using["backend"]].task_queues.options_in(client, using["queue_name"])
-    at = using["run_after"]
+def check_start(note: Note) -> None:
+    """Raise InvalidArgumentError for a `run_after` that the group would refuse."""
+    if (at := _start_of(note)) is not None:
+        check_options(Options(at=at).message())
+
+
+def _start_of(note: Note) -> datetime | None:
+    at: datetime | None = note.using["run_after"]
     if at is not None and timezone.is_naive(at):
         at = timezone.make_aware(at, timezone.get_default_timezone())
-    priority = int(using["priority"])
+    return at
+
+
+def options_of(note: Note, client: Client) -> Options:
+    """Return the options of a task's job, and set the limit of its queue if that is due."""
+    if note.refusal:
+        defaults: Any = {name: getattr(Options, name) for name in (*OF_CALLS, "limit")}
+        return Options(detached=True, note=note.serialized()).changed(defaults)
+    using = note.using
+    options: Options = task_backends[using["backend"]].task_queues.options_in(client, using["queue_name"])
+    priority, at = int(using["priority"]), _start_of(note)
     return replace(options, priority=priority, at=at, note=note.serialized(), database=own_database())
 
 

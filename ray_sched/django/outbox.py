@@ -3,6 +3,7 @@
 1. Only a row that can be read is sent. So no job follows a rollback, whichever way it came.
 2. A row is deleted after its job is on disk. So no task is lost.
 3. A row may be sent twice, and still makes one job (see `jobs.py`). So senders need no locks.
+4. A row that the group can never accept becomes a job that fails. So it is listed, and its task has a result.
 
 The process that has committed a row sends it, from a thread (`sender.py`). The executors of the app send the
 rows that are left.
@@ -29,7 +30,7 @@ from ray_sched.client import connecting
 from ray_sched.client.jobs import before_lookups
 from ray_sched.code.django_databases import OUTBOX_APP, OUTBOX_TABLE, is_test_run, outbox_alias
 from ray_sched.django.databases import check_test_run
-from ray_sched.django.jobs import UNREACHABLE, TaskJob, is_outage, send_jobs
+from ray_sched.django.jobs import UNREACHABLE, TaskJob, is_final, is_outage, send_jobs
 from ray_sched.django.logs import log_hourly
 from ray_sched.django.sender import ROWS_AT_ONCE, OutboxSender
 from ray_sched.errors import AccessDeniedError
@@ -160,6 +161,8 @@ def _send(jobs: Sequence[TaskJob]) -> list[str]:
     own = [job for job in jobs if _senders.setdefault(job.id, jobs) is jobs]
     try:
         errors = send_jobs(own)
+        refused = [job for job in own if job.id in errors and is_final(errors[job.id])]
+        errors |= send_jobs([job.refused(errors.pop(job.id)) for job in refused])
     finally:
         for job in own:
             del _senders[job.id]

@@ -26,6 +26,8 @@ class Note(NamedTuple):
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
     at: datetime | None
+    refusal: str = ""
+    """Why the group has refused the task. Its job then only fails with this text."""
 
     @classmethod
     def of_task(cls, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], at: datetime | None) -> Note:

@@ -14,7 +14,7 @@ from ray_sched.django.connections import fresh_connections
 from ray_sched.django.databases import warn_of_other_database
 from ray_sched.django.framework import IS_BACKPORT, base, normalize_json, signals
 from ray_sched.django.results import Note, fail, succeed
-from ray_sched.errors import HttpError
+from ray_sched.errors import HttpError, RefusedError
 from ray_sched.runtime import nesting
 from ray_sched.serialization.lazy_annotations import read_signature
 
@@ -31,7 +31,7 @@ def function_of(task: Any) -> Any:
         serialized = request.header.fields.note  # a call by the task's name has none
         note = Note.parse(serialized) if serialized else Note.of_task(task, args, kwargs, None)
         result = note.result(task, request.id, "RUNNING", request.attempt, timezone.now())
-        return ray_sched_attempt(result, request)
+        return ray_sched_attempt(result, request, note.refusal)
 
     signature = read_signature(task.func)
     parameters = [*signature.parameters.values()][task.takes_context :]
@@ -39,13 +39,15 @@ def function_of(task: Any) -> Any:
     return with_around(ray_sched_task, fresh_connections)
 
 
-def ray_sched_attempt(result: Any, request: RunRequest) -> Any:
+def ray_sched_attempt(result: Any, request: RunRequest, refusal: str) -> Any:
     """Run a task, and send Django's signals. An attempt that is repeated does not finish its task."""
     task = result.task
     sender = type(task.get_backend())
     context = [base.TaskContext(task_result=result)] if task.takes_context else []
     signals.task_started.send(sender, task_result=result)
     try:
+        if refusal:
+            raise RefusedError(refusal)
         value = normalize_json(task.call(*context, *result.args, **result.kwargs))
     except BaseException as error:
         is_last = request.attempt > request.header.retries

@@ -464,12 +464,15 @@ class CallHandler:
         self.executors.store.identity = update.store_id
         has_other_apps = update.kinds != self._functions.kinds
         self._functions.learn(update.settings, update.kinds, update.versions)
+        self._functions.learn_releases(update.releases)
         self.owner.deployed_options = update.options
         codes = self._functions.codes
         codes.update({name: max(at_us, codes.get(name, 0)) for name, at_us in update.functions.items()})
         self._functions.traits.update(update.traits)
         for pin in update.pins:
             self.table.pinned(pin.address, pin.function, now)
+        if self.startup.is_restored:  # otherwise at the next heartbeat
+            self.jobs.follow_releases(now)
         if has_other_apps and self.owner.rules.paused and self.startup.is_restored:
             self.owner.rules.wake_all()  # a function may have left a paused app, or joined one
             self.work.start(self.owner.apply_pauses(now), now)

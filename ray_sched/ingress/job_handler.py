@@ -11,8 +11,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final, Protocol
@@ -21,6 +21,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import detached, is_program
+from ray_sched.core.catalog.known_releases import KnownReleases
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.executors.executor import Address
 from ray_sched.core.jobs import rows
@@ -29,7 +30,7 @@ from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules, listed
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.limits.limits import ALL_JOBS, MAX_LIMITS, LimitSettings
-from ray_sched.core.slices import LongWork
+from ray_sched.core.slices import SLICE, LongWork, Work
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KvsError, NoResourcesError, RaySchedError
 from ray_sched.ingress.forwarding import InLoop, Outlets
 from ray_sched.ingress.job_file import JobFile
@@ -133,6 +134,8 @@ class JobHandler:
         self._renew_at = 0.0
         self._is_expiring = False
         self._figures: tuple[dict[str, int], float | None] = {}, None
+        self._followed: KnownReleases | None = None
+        """The releases whose schedules and limits are in effect."""
         self._figures_of = 0
         """The value of `Ledger.number` for which the metrics in `_figures` are up to date."""
 
@@ -239,6 +242,7 @@ class JobHandler:
         try:
             self.ledger.tick(now)
             if self._owner.mode.is_serving:
+                self.follow_releases(now)
                 self.schedules.tick(now)
                 self._clock_steps.tick(now)
             self._read_figures()
@@ -251,6 +255,30 @@ class JobHandler:
             self.ledger.use_old_values(now)
             self._lists.run(file.needs, self._renew_uses, now)
         self.due_at = -math.inf
+
+    def follow_releases(self, now: float) -> None:
+        """Apply the changes in the schedules and limits that the serving releases declare."""
+        before, releases = self._followed, self._owner.known.releases
+        if releases is before:
+            return
+        self._followed, self.due_at = releases, -math.inf
+        for name, limit in releases.limits.items():
+            if before is None or before.limits.get(name) != limit:
+                try:
+                    self._set_limit(limit)
+                except RaySchedError as error:
+                    log.error("the limit of a Django queue cannot be set: %s", error)
+        for refused in self.schedules.follow_releases(now):
+            log.error("a declared schedule cannot be added: %s", refused)
+
+    def count_waiting(self, functions: Collection[str]) -> Work[dict[str, int]]:
+        """Return the number of waiting jobs for those of these functions that have any."""
+        counts, after = Counter[str](), 0
+        while found := self.file.waiting(after, SLICE):
+            counts.update(function for _, _, function in found if function in functions)
+            after = found[-1][0]
+            yield len(found)
+        return dict(counts)
 
     def on_clock_step(self, now: float) -> None:
         """Update schedules and jobs. Call this at the start, and after each step of the clock."""
@@ -420,6 +448,7 @@ class JobHandler:
         message = parse(pb.Schedule, body)
         check_texts(message, self._max_name_bytes)
         check_texts(parse(CallHeader, message.header), self._max_name_bytes)
+        self.schedules.check_not_declared(message.name)
         row = self.schedules.row_of(message, now)
         if self.file.is_durable and row != self.schedules.by_name.get(row.name):
             self.file.check_space(message.ByteSize())
@@ -427,6 +456,7 @@ class JobHandler:
 
     def on_unschedule(self, body: bytes, peer: Peer, now: float) -> None:
         name = parse(pb.Unschedule, body).name
+        self.schedules.check_not_declared(name)
         reply = cb.GenericResponse(success=name in self.schedules.by_name)
         self._set_schedule(name, None, peer, reply.SerializeToString())
 
@@ -446,12 +476,12 @@ class JobHandler:
         self.after_commit(lambda _, now: self._read_for(peer, read, pb.History.SerializeToString, now))
 
     def on_limit(self, body: bytes, peer: Peer, now: float) -> None:
-        message = parse(pb.SetLimit, body)
-        check_names(self._max_name_bytes, message.name)
-        self.ledger.set_limit(
-            message.name, LimitSettings(message.concurrency, message.rate, message.window_s)
-        )
+        self._set_limit(parse(pb.SetLimit, body))
         self.reply_after_commit(peer, OK.body)
+
+    def _set_limit(self, limit: pb.SetLimit) -> None:
+        check_names(self._max_name_bytes, limit.name)
+        self.ledger.set_limit(limit.name, LimitSettings(limit.concurrency, limit.rate, limit.window_s))
 
     def on_pause(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         message, paused = parse(pb.SetPause, body), self._owner.rules.paused

@@ -49,6 +49,8 @@ class Home(NamedTuple):
 
 home: Home | None = None
 """The group of this executor; None if this process is not an executor."""
+release = ""
+"""The kind of the app's release that this executor has loaded; "" if there is none."""
 local_hosts: Final[list[str]] = []
 """The addresses of the local groups in this process, the latest last. Their executors do not set `home`."""
 on_variable_read: Callable[[str], None] | None = None
@@ -64,6 +66,8 @@ class OuterCall(NamedTuple):
     priority: int = 0
     ip: str = ""
     tid: int = 0
+    releases: tuple[str, ...] = ()
+    """The releases of apps in which the call and its own callers run, the innermost first."""
 
 
 @dataclass(eq=False)
@@ -251,10 +255,13 @@ def outer_call() -> OuterCall | None:
     if function is None:
         return None
     function.has_called = True
+    own = (release,) if release else ()
     if function.library is None or not function.requests:
-        return OuterCall(function.depth)
+        return OuterCall(function.depth, releases=own)
     priority = max([request.header.priority for request in function.requests])
-    return OuterCall(function.depth, priority, function.library.executor_ip, function.library.executor_tid)
+    releases = tuple(dict.fromkeys([*own, *function.requests[0].header.fields.outer.releases]))
+    library = function.library
+    return OuterCall(function.depth, priority, library.executor_ip, library.executor_tid, releases)
 
 
 def depth_of_calls() -> int:

@@ -4,7 +4,7 @@ A request only changes the table of releases in the store (`core/catalog/release
 rest, so a deployment goes on if its client dies, and after a restart of any actor:
 
 1. It sends the Policy the releases that need executors, and reads the state of these executors.
-2. It moves the releases to their next states, and writes the table.
+2. It records their resolved packages, moves them to their next states, and writes the table.
 3. It has the Catalog send the calls of each function to the release that serves it.
 
 The Policy learns only after step 3 that an old release may end. The same thread removes unused files, and
@@ -26,6 +26,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from ray_sched.cluster import actor_runtime
+from ray_sched.cluster.app_packages import packages_hash
 from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
 from ray_sched.code.requirements import package_names
 from ray_sched.config import Config
@@ -218,9 +219,18 @@ class Apps:
                 table.roll_back(request, time.time())
             else:
                 self._check_deployment(request, table)
-                table.deploy(request, time.time())
+                self._inherit_lock(table.deploy(request, time.time()), table.serving(request.name))
             self._save(table)
             self._publish()
+
+    def _inherit_lock(self, release: AppRelease, live: AppRelease | None) -> None:
+        """Give a new release the packages of the live one, if it asks for the same."""
+        if live is None or not live.HasField("lock"):
+            return
+        old, new = live.settings, release.settings
+        is_same = (old.kind, old.requirements) == (new.kind, new.requirements)
+        if is_same and live.lock.of_kind == packages_hash(self._config.kinds[new.kind]):
+            release.lock.CopyFrom(live.lock)
 
     def _check_deployment(self, request: AppRequest, table: ReleaseTable) -> None:
         releases.check_settings(request.settings)
@@ -240,7 +250,7 @@ class Apps:
             self._publish()
 
     def shown(self, app: str = "") -> list[AppRelease]:
-        """Return the releases of an app, or of all apps, without requirements and values of variables."""
+        """Return the releases of an app, or of all apps, without the fields that may have secrets."""
         table = ReleaseTable(self._published.serialized())
         shown = table.of(app) if app else table.all
         for release in shown:
@@ -248,6 +258,9 @@ class Apps:
             release.settings.env.update(dict.fromkeys(release.settings.env, ""))
             release.packages.extend(_package_names(*release.settings.requirements))
             release.settings.ClearField("requirements")
+            release.ClearField("lock")
+            for function in release.functions:
+                function.ClearField("schedules")
             release.executors = supply.ready
             release.error = release.error or supply.error
             if release.state == STARTING:
@@ -301,6 +314,9 @@ class Apps:
             for release in table.in_state(DRAINING):
                 if kind_of(release) not in supply:
                     table.retire(release)
+            for release in table.in_state(STARTING, SERVING):
+                if (lock := supply.get(kind_of(release), ReleaseSupply()).lock) is not None:
+                    release.lock.ParseFromString(lock)
             for release in table.in_state(STARTING):
                 self._advance(table, release, supply.get(kind_of(release), ReleaseSupply()))
             if table.all != asked_for.all:
@@ -335,12 +351,16 @@ class Apps:
             wanted[kind_of(release)] = _executors_of(release, least, most)
         for release in self._table.in_state(STARTING):
             wanted[kind_of(release)] = _executors_of(release, 1, 1)
+        for release in self._table.in_state(DRAINING):
+            wanted[kind_of(release)] = _executors_of(release, 0, release.settings.max_executors or None)
         # In a shared Ray cluster, a spare would take resources from others.
         for draft in () if self._config.ray_address else self._table.expecting_next(time.time()):
             kind = kinds.of_release(draft.app, self._table.next_number(draft.app))
-            live = self._table.serving(draft.app)  # the requirements of a failed draft may not install
-            requirements = tuple(live.settings.requirements) if live else ()
-            wanted[kind] = _executors_of(draft, 1, 1)._replace(is_spare=True, requirements=requirements)
+            # The requirements of a failed draft may not install.
+            live = _executors_of(self._table.serving(draft.app) or AppRelease(), 1, 1)
+            wanted[kind] = _executors_of(draft, 1, 1)._replace(
+                is_spare=True, is_draining=False, requirements=live.requirements, lock=live.lock
+            )
         return wanted
 
     def _advance(self, table: ReleaseTable, release: AppRelease, supply: ReleaseSupply) -> None:
@@ -366,8 +386,28 @@ class Apps:
                 self._functions.check_deployable(function.name)
         except BadMessageError as error:
             table.fail(release, str(error))
+            return
+        if stranded := self._stranded_jobs(table, release, functions):
+            counts = ", ".join(f"{name} ({count:,})" for name, count in sorted(stranded.items()))
+            table.fail(
+                release,
+                f"it lacks functions that have waiting jobs: {counts}. Keep the functions until these jobs "
+                "have run, cancel the jobs, or pass --force to let them fail.",
+            )
         else:
             table.switch(release, functions)
+
+    def _stranded_jobs(
+        self, table: ReleaseTable, release: AppRelease, functions: list[DeployedFunction]
+    ) -> Mapping[str, int]:
+        """Return the number of waiting jobs for each function that a release would remove."""
+        live = table.serving(release.app) or AppRelease()
+        removed = {each.name for each in live.functions} - {each.name for each in functions}
+        if not removed or release.is_forced:
+            return {}
+        timeout_s = self._config.constants.request_timeout_s
+        counts: Mapping[str, int] = self._catalog.ingress.get("waiting_jobs", removed, timeout_s=timeout_s)
+        return counts
 
     def _save(self, table: ReleaseTable) -> None:
         table.forget_old()
@@ -388,7 +428,7 @@ class Apps:
         if table is not self._published:
             serving = {each.name: (kind_of(release), each) for release, each in table.functions(SERVING)}
             dropped = {each.name for _, each in table.functions(DRAINING)} - serving.keys()
-            self._functions.serve(serving, dropped)
+            self._functions.serve(serving, dropped, table.in_state(SERVING, DRAINING))
             self._published = table
 
 
@@ -407,6 +447,8 @@ def _executors_of(release: AppRelease, least: int, most: int | None) -> WantedRe
         settings.timeout_s,
         requirements=tuple(settings.requirements),
         is_starting=release.state == STARTING,
+        lock=release.lock.SerializeToString() if release.HasField("lock") else None,
+        is_draining=release.state == DRAINING,
     )
 
 

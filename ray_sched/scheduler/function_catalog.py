@@ -42,7 +42,7 @@ from ray_sched.scheduler.setups import Setups
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.answer_forms import stored_key
-from ray_sched.wire.apps_pb2 import DeployedFunction
+from ray_sched.wire.apps_pb2 import AppRelease, DeployedFunction
 from ray_sched.wire.codec import check_names
 from ray_sched.wire.internal_pb2 import FunctionRecord
 
@@ -282,10 +282,16 @@ class FunctionCatalog:
 
     # --- deployed functions ---
 
-    def serve(self, deployed: Mapping[str, tuple[str, DeployedFunction]], dropped: Iterable[str]) -> None:
+    def serve(
+        self,
+        deployed: Mapping[str, tuple[str, DeployedFunction]],
+        dropped: Iterable[str],
+        releases: Iterable[AppRelease],
+    ) -> None:
         """Send the calls of all deployed functions to these kinds of executors, with one update.
 
-        `dropped` are functions that only earlier releases have. May be called again after an error.
+        `dropped` are functions that only earlier releases have. `releases` are those that serve or drain.
+        May be called again after an error.
         """
         with self._switch_lock:
             for name in filter(self._store.is_deployed, dropped):
@@ -296,6 +302,7 @@ class FunctionCatalog:
                     self._updates.set_function(name, time.time_ns() // 1000)
                     self._updates.set_traits(name, NATIVE_FUNCTION)
                 self._updates.options = {name: by_name(each.options) for name, (_, each) in deployed.items()}
+                self._updates.releases = tuple(map(_for_ingress, releases))
             self.deployed = deployed
             self._publish_all()
             for name, (_, function) in deployed.items():
@@ -370,6 +377,21 @@ class FunctionCatalog:
         with self._lock:
             for name in found.keys() - known.keys():  # a registration may have come meanwhile
                 self._updates.set_traits(name, found[name])
+
+
+def _for_ingress(release: AppRelease) -> bytes:
+    """Return a release for `Update.releases`."""
+    part = AppRelease(
+        app=release.app,
+        number=release.number,
+        state=release.state,
+        functions=release.functions,
+        django=release.django,
+    )
+    for function in part.functions:
+        function.options = by_name(function.options)
+        function.ClearField("signature")
+    return part.SerializeToString(deterministic=True)
 
 
 def _settings_in(record: FunctionRecord) -> FunctionSettings:

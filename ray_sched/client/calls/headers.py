@@ -71,6 +71,7 @@ class Headers:
             header.depth = outer.depth + 1
             if not options.detached:
                 header.outer.MergeFrom(pb.OuterCall(ip=outer.ip, tid=outer.tid, priority=outer.priority))
+                header.outer.releases.extend(outer.releases)
         header.MergeFrom(options.header(name))
         header.MergeFrom(self._sender)
         if options.at:

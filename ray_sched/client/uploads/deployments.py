@@ -110,6 +110,7 @@ class Deployments(Jobs):
         exclude: Sequence[str] = (),
         timeout_s: float = 600.0,
         draft: bool = False,
+        force: bool = False,
     ) -> Release:
         """Deploy a new release of an [app](apps.md), and return it when it is live.
 
@@ -137,9 +138,11 @@ class Deployments(Jobs):
             exclude: Patterns of files to exclude.
             timeout_s: The timeout for an executor to become ready, in seconds.
             draft: Mark the release as a draft, which the app's next draft replaces, as with `deploy --watch`.
+            force: Go live even if the release removes a function that has waiting jobs. These jobs fail.
 
         Raises:
-            DeployError: The release did not become ready. The previous release is still live.
+            DeployError: The release did not become ready, or lacks a function that has waiting jobs. The
+                previous release is still live.
             InvalidArgumentError: An argument is invalid, or the project is too large.
         """
         from ray_sched.code.project import project_of
@@ -173,9 +176,11 @@ class Deployments(Jobs):
         releases.check_settings(settings)
         name = releases.default_app(modules, django) if app is None else app
         releases.check_app(name)
-        return self._deploy_project(name, settings, project_of(settings, folder, include, exclude))
+        return self._deploy_project(
+            name, settings, project_of(settings, folder, include, exclude), force=force
+        )
 
-    def rollback(self, app: str, to: int | None = None) -> Release:
+    def rollback(self, app: str, to: int | None = None, *, force: bool = False) -> Release:
         """Deploy a copy of an earlier release, with its packages and settings. Return it when it is live.
 
         A logged warning lists the data files that have changed in the project folder since then.
@@ -183,6 +188,7 @@ class Deployments(Jobs):
         Args:
             app: The app's name.
             to: The number of a retired release. Default: the release that was live before the current one.
+            force: As for `deploy`.
 
         Raises:
             RefusedError: The app, or that release, does not exist.
@@ -190,7 +196,9 @@ class Deployments(Jobs):
         """
         releases.check_app(app)
         number = _limit("the release number", to)
-        request = AppRequest(action=AppRequest.ROLLBACK, name=app, id=os.urandom(16).hex(), number=number)
+        request = AppRequest(
+            action=AppRequest.ROLLBACK, name=app, id=os.urandom(16).hex(), number=number, is_forced=force
+        )
         release = self._release_of(request)
         with contextlib.suppress(TimedOutError, NoResourcesError, NotRunningError):  # the change is made
             self._warn_of_data(release)
@@ -220,7 +228,9 @@ class Deployments(Jobs):
         with self.router.unless_primary_down():
             return self._ask_for_apps(AppRequest())
 
-    def _deploy_project(self, app: str, settings: ReleaseSettings, project: Project) -> Release:
+    def _deploy_project(
+        self, app: str, settings: ReleaseSettings, project: Project, *, force: bool = False
+    ) -> Release:
         """Upload the files of a project, make a release of them, and wait until that serves."""
         from ray_sched.client.uploads.release_upload import ReleaseUpload
 
@@ -234,7 +244,9 @@ class Deployments(Jobs):
         upload = ReleaseUpload(self._kvs, self._reply_patiently, partial(self._reply_to, timeout_s=REPLY_S))
         with upload.of(project) as id:
             log.info("Uploaded %s of new data.", size_text(upload.sent_bytes))
-            return self._release_of(AppRequest(action=AppRequest.DEPLOY, name=app, id=id, settings=settings))
+            return self._release_of(
+                AppRequest(action=AppRequest.DEPLOY, name=app, id=id, settings=settings, is_forced=force)
+            )
 
     def _warn_of_data(self, release: Release) -> None:
         """Log what a rollback to this release has not brought back."""
@@ -253,7 +265,7 @@ class Deployments(Jobs):
             if len(lines) > MOST_CHANGES:
                 lines[MOST_CHANGES:] = [f"  and {len(lines) - MOST_CHANGES:,} more"]
             log.warning("%s these:\n%s", intro, "\n".join(lines))
-        log.info("Databases, installed packages and files outside of the release stay as they are.")
+        log.info("Databases, the group's own packages and files outside of the release stay as they are.")
 
     def _files_at(self, key: str) -> ReleaseFiles:
         return parse(ReleaseFiles, self._kvs.get_bytes(key) or b"")

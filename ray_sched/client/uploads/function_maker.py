@@ -12,9 +12,11 @@ from ray_sched.client.functions import RemoteFunction, RemoteFunctionOf, plain
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.peers.capabilities import Feature
+from ray_sched.client.periodic import Periodic
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, not_registered
 from ray_sched.client.uploads.registration import Registration, qualified_name
+from ray_sched.code import declarations
 from ray_sched.code.around import Around, with_around
 from ray_sched.code.function_code import is_async
 from ray_sched.code.served import Served, with_settings
@@ -96,6 +98,14 @@ class FunctionOptions(Changes, total=False):
 
 class BatchOptions(FunctionOptions, total=False):
     batch_wait_s: float | None
+
+
+class DeclaredOptions(FunctionOptions, total=False):
+    schedule: str | Periodic | Sequence[str | Periodic] | None
+
+
+class DeclaredBatchOptions(DeclaredOptions, BatchOptions, total=False):
+    pass
 
 
 class FunctionMaker(Session):
@@ -220,7 +230,8 @@ class FunctionMaker(Session):
             of_calls = replace(of_calls, executor=executor)
         if isinstance(function, str):
             check_name("a function", function)
-            if function not in self.list(function):
+            # A draining release still has the functions that the next one has removed.
+            if function not in declarations.deployed and function not in self.list(function):
                 raise not_registered(function)
             return RemoteFunction(self, function, consistency, options=of_calls)
         registration = Registration(self, function, name, plain, kind=executor or "")

@@ -139,6 +139,8 @@ class Target(NamedTuple):
     """True for a step whose DAG says that the function takes batches."""
     generation: int
     """The generation of the DAG, or of a step's DAG."""
+    releases: tuple[str, ...]
+    """For a nested call that is no job: `OuterCall.releases`."""
 
 
 class Size(NamedTuple):
@@ -175,8 +177,9 @@ class Header:
         self.is_step = fields.HasField("step")
         step = fields.step
         generation = fields.generations.get(step.dag or self.name, 0) if fields.generations else 0
+        releases = () if options.detached else tuple(fields.outer.releases)
         self.target = Target(
-            self.name, self.is_dag, self.kind, self.is_step, step.dag, step.batching, generation
+            self.name, self.is_dag, self.kind, self.is_step, step.dag, step.batching, generation, releases
         )
         self.has_files = fields.has_files and not self.is_step
         """True if the calls may hold large arguments. A step does not: it gets those of its DAG call."""

@@ -9,11 +9,13 @@ Scheduler has named that release, the calls wait for a kind that has no executor
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from ray_sched.core.calls.call import Target
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.catalog.function_settings import FunctionSettings, Traits, settings_in
+from ray_sched.core.catalog.known_releases import KnownReleases
 from ray_sched.core.catalog.nameless_releases import FunctionVersions
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
 from ray_sched.errors import InvalidArgumentError
@@ -31,6 +33,7 @@ class KnownFunctions:
         self.settings: Mapping[str, FunctionSettings] = {}
         self.kinds: Mapping[str, str] = {}
         self.versions: Mapping[str, FunctionVersions] | None = None
+        self.releases = KnownReleases()
         self.codes: dict[str, int] = {}
         """When each function was registered, in Unix microseconds. Calls from then on run that code."""
         self.traits: dict[str, Traits] = {}
@@ -49,7 +52,15 @@ class KnownFunctions:
         self.has_other_kinds |= (settings, kinds, versions) != (self.settings, self.kinds, self.versions)
         self.settings, self.kinds, self.versions = settings, kinds, versions
 
-    def settings_of(self, function: str) -> FunctionSettings:
+    def learn_releases(self, serialized: Sequence[bytes]) -> None:
+        if serialized != self.releases.serialized:
+            self.releases = KnownReleases(serialized)
+            self.has_other_kinds = True
+
+    def settings_of(self, function: str, kind: str = "") -> FunctionSettings:
+        """Return a function's settings: those in a draining release if `kind` is one, and else the latest."""
+        if kind and (found := self.releases.draining.get((kind, function))):
+            return FunctionSettings(found[0].batch_size, found[0].batch_wait_s)
         return self.settings.get(function) or settings_in(function)
 
     def is_deployed(self, function: str) -> bool:
@@ -68,12 +79,15 @@ class KnownFunctions:
             return chosen or self.kinds.get(function, kinds.CPU)
         return _with_kind(versions.serving, function, chosen)
 
-    def release_of_call(self, function: str, chosen: str, id: str, configured: Collection[str]) -> str:
+    def release_of_call(self, target: Target, id: str, configured: Collection[str]) -> str:
         """Return the kind of the release that gets the call with this `id`.
 
         Use this if `kind_of` is not among the `configured` kinds. Raises InvalidArgumentError if the function
-        has no release, or if the `chosen` kind is unknown.
+        has no release, or if the caller has chosen an unknown kind.
         """
+        function, chosen = target.name, target.kind
+        if draining := self.releases.draining_kind(target):
+            return draining
         if self.is_deployed(function):
             return self.kinds[function]
         if (versions := self._versions_of(function)) is None or (chosen and chosen not in configured):
@@ -84,7 +98,7 @@ class KnownFunctions:
         return _with_kind(version, function, chosen)
 
     def is_misplaced(self, function: str, kind: str) -> bool:
-        """Return whether the calls that wait for a kind have to move to a release, or out of one."""
+        """Return whether the calls that wait for a kind may have to move to a release, or out of one."""
         if self.is_deployed(function):
             return kind != self.kinds[function]
         if (versions := self._versions_of(function)) is None:

@@ -7,8 +7,8 @@
    that still starts.
 2. The table is one value in the store. So a switch is one write. After a kill, either the old or the new
    release serves.
-3. A rollback is a new release with the files and settings of an earlier one.
-4. A function belongs to one app.
+3. A rollback is a new release with the files, settings and packages of an earlier one.
+4. A function belongs to one app, and so does the name of a declared schedule.
 5. A *draft* comes from `deploy --watch`. The next draft replaces it, so saves do not push out the releases
    that a rollback needs.
 6. Files without a release are an *offer*, which ends at a time. So the table knows all files in the store,
@@ -20,6 +20,7 @@ from __future__ import annotations
 import enum
 import math
 import re
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -35,6 +36,7 @@ from ray_sched.wire.apps_pb2 import (
     ReleaseSettings,
 )
 from ray_sched.wire.codec import parse
+from ray_sched.wire.jobs_pb2 import Schedule
 
 LISTS: Final = "ray_sched/releases/lists/"
 """The prefix of the store keys of `ReleaseFiles`."""
@@ -256,6 +258,7 @@ class ReleaseTable:
             request=request.id,
             created_at=now,
             previous=serving.number if serving else 0,
+            is_forced=request.is_forced,
         )
         if serving and serving.settings.is_draft and request.settings.is_draft:
             release.previous = serving.previous
@@ -278,6 +281,8 @@ class ReleaseTable:
         copy, earlier = self.deploy(request, now), kept[number]
         copy.settings.CopyFrom(earlier.settings)
         copy.settings.is_draft = False
+        if earlier.HasField("lock"):
+            copy.lock.CopyFrom(earlier.lock)
         copy.files, copy.previous, copy.copy_of = earlier.files, earlier.previous, number
 
     def remove(self, app: str) -> None:
@@ -291,18 +296,31 @@ class ReleaseTable:
     # --- what executors report ---
 
     def switch(self, release: AppRelease, functions: Collection[DeployedFunction]) -> None:
-        """Make a ready release the serving one. It fails instead if another app has one of its functions."""
-        names = {function.name for function in functions}
-        for other, function in self.functions(SERVING):
-            if other.app != release.app and function.name in names:
-                self.fail(
-                    release, f"function {function.name!r} belongs to app {other.app!r}: remove that app first"
-                )
-                return
+        """Make a ready release the serving one. It fails instead if it breaks rule 4."""
+        if conflict := self._conflict_of(release.app, functions):
+            self.fail(release, conflict)
+            return
         for earlier in self.of(release.app, SERVING):
             _move(earlier, DRAINING)
         _move(release, SERVING)
         release.functions.extend(functions)
+
+    def _conflict_of(self, app: str, functions: Collection[DeployedFunction]) -> str:
+        names = {function.name for function in functions}
+        schedules = Counter(name for function in functions for name in _schedule_names(function))
+        for other, function in self.functions(SERVING):
+            if other.app == app:
+                continue
+            if function.name in names:
+                return (
+                    f"function {function.name!r} belongs to app {other.app!r}: deploy that app without it "
+                    "first, or remove that app"
+                )
+            for name in schedules.keys() & _schedule_names(function):
+                return f"schedule {name!r} belongs to app {other.app!r}: give it another name"
+        for name in [name for name, count in schedules.items() if count > 1]:
+            return f"several schedules have the name {name!r}: give each its own `name`"
+        return ""
 
     def fail(self, release: AppRelease, error: str) -> None:
         _move(release, FAILED)
@@ -330,6 +348,10 @@ class ReleaseTable:
             return release is self.of(release.app)[-1]
         others = [each for each in self.of(release.app, release.state) if not each.settings.is_draft]
         return release in others[-KEPT:]
+
+
+def _schedule_names(function: DeployedFunction) -> list[str]:
+    return [parse(Schedule, each).name for each in function.schedules]
 
 
 def _move(release: AppRelease, state: AppRelease.State) -> None:

@@ -40,6 +40,8 @@ class Update:
     """The `Traits` of each function, which decide on which executors it can run."""
     options: dict[str, bytes] = field(default_factory=dict)
     """All deployed functions, and the serialized `CallOptions` that their release gives their calls."""
+    releases: tuple[bytes, ...] = ()
+    """The serving and draining releases of apps: serialized `AppRelease`s, with what calls need of them."""
     versions: Mapping[str, FunctionVersions] | None = None
     """Which release serves each function with `setup` outside apps; None if they run on any executor."""
     draining: Mapping[DagId, bytes] = field(default_factory=dict)
@@ -65,6 +67,7 @@ class Publisher:
         """The value for `Update.versions`. The dict is replaced, and never changed in place."""
         self.draining: Mapping[DagId, bytes] = {}
         """The value for `Update.draining`. The dict is replaced, and never changed in place."""
+        self.releases: tuple[bytes, ...] = ()
         self.store_id = ""
         self._changed_functions: dict[str, int] = {}
         self.traits: dict[str, Traits] = {}
@@ -107,6 +110,7 @@ class Publisher:
             kinds=self.kinds,
             settings=self.settings,
             options=self.options,
+            releases=self.releases,
             versions=self.versions,
             draining=self.draining,
             store_id=self.store_id,

@@ -59,11 +59,17 @@ class Cron:
                 "month, month and day of the week, such as '30 2 * * *'"
             ) from None
 
-    def check_steps(self) -> None:
-        """Raise InvalidArgumentError for a step longer than its range: `*/90` minutes would be each hour.
+    def first_after(self, unix_s: float) -> float:
+        """Return the first time of a new schedule. Raises InvalidArgumentError for a bad expression."""
+        self._check_steps()
+        if not (first := self.after(unix_s)):
+            raise InvalidArgumentError(
+                f"the cron expression {self._expression!r} never matches in the next 50 years"
+            )
+        return first
 
-        Only new schedules are checked. Stored ones go on as before.
-        """
+    def _check_steps(self) -> None:
+        """Raise InvalidArgumentError for a step longer than its range: `*/90` minutes would be each hour."""
         for position, (name, period) in enumerate(_PERIODS.items()):
             for term in self._six_fields[position].split(","):
                 values, _, step = term.partition("/")

@@ -8,12 +8,15 @@
 - A job's id follows from its schedule and its time, so neither a restart nor a clock that is set back
   makes it twice. The job and the advance of its schedule are in one commit.
 - `run_now` makes an additional job. It counts as the job before the next time, which does not change.
+- A *declared* schedule is in the code of a serving release, and only a deployment changes it. It takes the
+  place of another schedule with its name.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+from collections.abc import Iterator
 from typing import Final
 
 from ray_sched.core.calls.call import header_of
@@ -23,7 +26,7 @@ from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.rows import ScheduleRow
 from ray_sched.core.lifecycle.options import check_options, limits_in, with_release
 from ray_sched.core.values.arguments import given_in
-from ray_sched.errors import BadMessageError, InvalidArgumentError, QueueFullError
+from ray_sched.errors import BadMessageError, InvalidArgumentError, QueueFullError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import jobs_pb2
 from ray_sched.wire.codec import parse
@@ -62,10 +65,34 @@ class Schedules:
                 if (next_at := Cron(row.cron, row.timezone).after(unix_s)) != row.next_at:
                     self.set(row.name, row._replace(next_at=next_at))
 
+    def follow_releases(self, now: float) -> Iterator[RaySchedError]:
+        """Add, change and remove the declared schedules. Yield the error of each one that cannot be added."""
+        declared = self._ledger.owner.known.releases.schedules
+        for row in [*self.by_name.values()]:
+            if row.name not in declared and row.program == _program_of_declared(row.name):
+                self.set(row.name, None)
+        for name, message in declared.items():
+            try:
+                row = self.row_of(message, now)._replace(program=_program_of_declared(name))
+            except RaySchedError as error:
+                yield error
+            else:
+                if row != self.by_name.get(name):
+                    self.set(name, row)
+
+    def check_not_declared(self, name: str) -> None:
+        """Raise InvalidArgumentError if a request must not change or remove this schedule."""
+        if (declared := self._ledger.owner.known.releases.schedules.get(name)) is not None:
+            raise InvalidArgumentError(
+                f"schedule {name!r} is declared in the code of {header_of(declared.header).name}: change it "
+                "there and deploy again, or pause the function"
+            )
+
     def row_of(self, message: jobs_pb2.Schedule, now: float) -> ScheduleRow:
         """Return the row for a new schedule, or for one that replaces another. Raises RaySchedError."""
-        name, cron, timezone = message.name, " ".join(message.cron.split()), message.timezone or "UTC"
+        name, cron = message.name, " ".join(message.cron.split())
         header, before = parse(pb.CallHeader, message.header), self.by_name.get(name)
+        timezone = message.timezone or self._ledger.owner.known.releases.time_zone_of(header.name) or "UTC"
         options = header.options
         if not name or not header.name:
             raise InvalidArgumentError("a schedule needs a name and a function")
@@ -79,10 +106,7 @@ class Schedules:
             self._ledger.owner.rules.limits.named(limit)
         if before is None and len(self.by_name) >= MAX_SCHEDULES:
             raise QueueFullError(f"the limit of {MAX_SCHEDULES} schedules is reached: remove some")
-        times = Cron(cron, timezone)
-        times.check_steps()
-        if not (next_at := times.after(self._ledger.unix_s(now))):
-            raise InvalidArgumentError(f"the cron expression {cron!r} never matches in the next 50 years")
+        next_at = Cron(cron, timezone).first_after(self._ledger.unix_s(now))
         for field in _OF_CALLERS:
             header.ClearField(field)
         options.detached, header.schedule = True, name
@@ -142,7 +166,9 @@ class Schedules:
         """Make a job unless it exists, and return the row that names it."""
         ledger = self._ledger
         if ledger.recall_id(id, now) is None:
-            header = with_release(header_of(row.header), ledger.owner.deployed_options)
+            header = with_release(
+                header_of(row.header), ledger.owner.deployed_options, ledger.owner.known.releases
+            )
             [call] = ledger.owner.table.add(header, [id], [row.arguments], now)
             ledger.owner.admit(call, now)
         return row._replace(last_job=id, last_at=at)
@@ -163,6 +189,11 @@ def _time_of(job_id: str) -> float:
     """Return the time for which a schedule has made a job; 0 for another id."""
     digits = job_id.rpartition("-")[2]
     return float(digits) if digits.isdecimal() else 0.0
+
+
+def _program_of_declared(name: str) -> str:
+    """Return the program to which the jobs of a declared schedule belong. No other schedule has it."""
+    return detached(_digest(f"declared\0{name}"))
 
 
 def _digest(name: str) -> str:

@@ -4,6 +4,8 @@ A native client checks more strictly, but others may send any message.
 
 A release's options replace those that are declared in the caller's copy of the source file, and fill in those
 that the caller has left out. Options that the caller has chosen for this one call stay.
+
+A Django task has the options that its release has for its queue, whoever starts it.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from functools import lru_cache
 
 from ray_sched.core.calls.call import Header, header_of
 from ray_sched.core.calls.option_rules import MAX_DELAY_S, is_delay
+from ray_sched.core.catalog.known_releases import KnownReleases
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.sizes import MAX_CALL_CPUS
@@ -49,14 +52,40 @@ def limits_in(options: pb.CallOptions) -> list[str]:
     return [name for name in (options.limit, options.on_failure.options.limit) if name]
 
 
-def with_release(header: Header, deployed: Mapping[str, bytes]) -> Header:
+def with_release(header: Header, deployed: Mapping[str, bytes], releases: KnownReleases) -> Header:
     """Return the header of a new call. `deployed` has the `CallOptions` of each deployed function."""
-    options = None if header.is_dag else deployed.get(header.name)
-    return header if options is None else _merged(header, options)
+    if header.is_dag:
+        return header
+    options, found = deployed.get(header.name), releases.serving.get(header.name)
+    if header.target.releases and (kind := releases.draining_kind(header.target)):
+        found = releases.draining[kind, header.name]
+        options = found[0].options
+    if options is None:
+        return header
+    if found is not None:
+        function, project = found
+        queue = project.queue_settings.get(header.fields.queue or function.queue)
+        if header.fields.queue:
+            return header if queue is None else _in_queue(header, queue.options)
+        if queue is not None:  # protobuf reads concatenated messages as one
+            return _merged(header, queue.options + options, function.queue)
+    return _merged(header, options)
+
+
+def _in_queue(header: Header, of_queue: bytes) -> Header:
+    """Return the header of a Django task. Its sender chooses only the queue, the priority and the time."""
+    given = header.options
+    options = pb.CallOptions(priority=given.priority, at_unix_s=given.at_unix_s, detached=given.detached)
+    options.MergeFromString(of_queue)
+    if options == given:
+        return header
+    fields = pb.CallHeader.FromString(header.raw)
+    fields.options.CopyFrom(options)
+    return header_of(fields.SerializeToString())
 
 
 @lru_cache(maxsize=256)
-def _merged(header: Header, options: bytes) -> Header:
+def _merged(header: Header, options: bytes, queue: str = "") -> Header:
     fields, release = pb.CallHeader.FromString(header.raw), pb.CallOptions.FromString(options)
     for field, _ in fields.options.ListFields():
         # Retries that the caller has chosen still need a list of errors.
@@ -67,4 +96,5 @@ def _merged(header: Header, options: bytes) -> Header:
         if field.name in chosen:
             release.ClearField(field.name)  # type: ignore[arg-type]
     fields.options.MergeFrom(release)
+    fields.queue = fields.queue or queue
     return header_of(fields.SerializeToString())

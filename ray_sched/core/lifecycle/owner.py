@@ -144,8 +144,8 @@ class CallOwner(CallData):
         Calls that are in the table are not accepted again. `inputs` is empty, or has for each call the ids of
         the calls whose results it needs.
         """
-        if self.deployed_options:
-            header = with_release(header, self.deployed_options)
+        if self.deployed_options or header.target.releases:
+            header = with_release(header, self.deployed_options, self.known.releases)
         if header.is_dag and self.plans.generations:
             header = self.plans.bound(header)
         if not header.is_of_map:

@@ -43,7 +43,7 @@ class FunctionQueues:
 
     def has_queue(self, target: Target) -> bool:
         """Return whether the calls of a function wait in a queue of their own."""
-        batch_size = self.known.settings_of(target.name).batch_size
+        batch_size = self.known.settings_of(target.name, self.known.releases.draining_kind(target)).batch_size
         return bool(batch_size or target.is_batching or self.is_pinned(target))
 
     def is_pinned(self, target: Target) -> bool:
@@ -61,7 +61,7 @@ class FunctionQueues:
     def queue_for(self, call: Call, kind: str) -> FunctionQueue:
         """Return the queue of a call whose function has its own."""
         header = call.header
-        settings, is_batching = self.known.settings_of(header.name), header.target.is_batching
+        settings, is_batching = self.known.settings_of(header.name, kind), header.target.is_batching
         is_pinned = self.is_pinned(header.target)
         key = FunctionKey(header.name, kind, is_pinned)
         if settings.batch_size or is_batching:
@@ -86,7 +86,7 @@ class FunctionQueues:
         home = queue.home
         if type(home) is not FunctionQueue or home.key.is_for_cloudburst:
             return 0
-        size = self.known.settings_of(home.key.function).batch_size
+        size = self.known.settings_of(home.key.function, home.kind).batch_size
         size = size or (self._size_in_dags if home.key.is_batching else 0)
         return min(size, 1) if home.key.is_alone else size
 
@@ -95,5 +95,5 @@ class FunctionQueues:
 
     def due_at(self, queue: FunctionQueue) -> float:
         """Return when the next batch has waited for long enough."""
-        wait_s = self.known.settings_of(queue.key.function).batch_wait_s
+        wait_s = self.known.settings_of(queue.key.function, queue.kind).batch_wait_s
         return queue.oldest_at + wait_s if wait_s and self.lacks_full_batch(queue) else -math.inf

@@ -71,9 +71,7 @@ class QueueSelector:
         header = call.header
         kind = resolved.kind
         if kind not in self._configured_kinds:  # a release, which may depend on the client
-            kind = self.targets.queues.known.release_of_call(
-                header.name, header.kind, call.id, self._configured_kinds
-            )
+            kind = self.targets.queues.known.release_of_call(header.target, call.id, self._configured_kinds)
         queue: CallQueue
         if not resolved.is_usual:
             queue = self.targets.queues.queue_for(call, kind)

@@ -82,7 +82,8 @@ class ResolvedTargets(dict[Target, ResolvedTarget]):
     def work_out(self, target: Target) -> ResolvedTarget:
         name = target.name
         if not target.is_dag:
-            kind = self.queues.known.kind_of(name, target.kind)
+            known = self.queues.known
+            kind = known.releases.draining_kind(target) or known.kind_of(name, target.kind)
             is_usual, has_settings = not self.queues.has_queue(target), self.queues.has_settings(name)
             dag = DagId(target.step_of, target.generation)
             if dag in self.plans.draining and name == arguments_of(dag.name):

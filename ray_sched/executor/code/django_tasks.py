@@ -51,10 +51,15 @@ def describe_project() -> bytes | None:
     """Return a serialized `DjangoProject`; None if the release has not called `django.setup()`."""
     if not getattr(getattr(sys.modules.get("django.apps"), "apps", None), "ready", False):
         return None
+    from django.conf import settings
+
     backend = _own_backend()
+    queues = {} if backend is None else backend.queue_settings()
     return DjangoProject(
         databases=django_databases.describe(django_databases.addresses()),
-        queues=() if backend is None else backend.queue_names(),
+        queues=sorted(queues),
+        queue_settings=queues,
+        time_zone=settings.TIME_ZONE,
         has_outbox=bool(django_databases.outbox_alias()),
         outbox_error="" if backend is None else backend.outbox_error(),
     ).SerializeToString()

@@ -43,7 +43,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import PACKAGE_FOLDER
-from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseFiles, ReleaseSettings
+from ray_sched.wire.apps_pb2 import AppRelease, DeployedFunction, ReleaseFiles, ReleaseSettings
 from ray_sched.wire.calls_pb2 import CallOptions
 from ray_sched.wire.codec import parse
 
@@ -97,9 +97,10 @@ class LoadedRelease:
         with unlocked:
             self.may_load.wait()
         try:
-            self._enter(kvs, unlocked)
+            table = ReleaseTable(kvs.get_bytes(self._table_key))
+            release = self._enter(table, kvs, unlocked)
             with unlocked:
-                declared = self._import()
+                declared = self._import(_of_other_apps(table, release))
                 _set_up([each.function for each in declared.values()])
                 calls = self._calls_of(declared)
                 django = describe_project() if self._is_first else None
@@ -121,10 +122,11 @@ class LoadedRelease:
         if self._copy is not None and not self.needs_recycling:
             self._copy.leave()
 
-    def _enter(self, kvs: KvsClient, unlocked: AbstractContextManager[object]) -> None:
+    def _enter(
+        self, table: ReleaseTable, kvs: KvsClient, unlocked: AbstractContextManager[object]
+    ) -> AppRelease:
         from ray_sched.executor.code.release_copy import ReleaseCopy
 
-        table = ReleaseTable(kvs.get_bytes(self._table_key))
         release = next((each for each in table.all if kind_of(each) == self.kind), None)
         stored = None if release is None else kvs.get_bytes(release.files)
         if release is None or stored is None:
@@ -143,6 +145,8 @@ class LoadedRelease:
             self._copy.make()
         self._set_variables()
         self._copy.enter()
+        nesting.release = self.kind
+        return release
 
     def _set_variables(self) -> None:
         os.environ.update(self._settings.env)
@@ -150,9 +154,9 @@ class LoadedRelease:
             os.environ["DJANGO_SETTINGS_MODULE"] = self._settings.django
         time.tzset()
 
-    def _import(self) -> dict[str, declarations.Declared]:
-        """Return the functions of the release's modules."""
-        modules = self._settings.modules
+    def _import(self, is_of_other_app: Callable[[str], bool]) -> dict[str, declarations.Declared]:
+        """Return the functions of the release's modules, except for those imported from another app."""
+        modules, named = self._settings.modules, set[str]()
         declarations.collected = collected = dict[str, declarations.Declared]()
         try:
             if self._settings.setup:
@@ -162,9 +166,13 @@ class LoadedRelease:
                     set_up_django()
                 for module in modules or task_modules():
                     importlib.import_module(module)
+                    named.add(module)
                 declare_tasks()
         finally:
             declarations.collected = None
+        for name in [name for name, each in collected.items() if each.module not in named]:
+            if is_of_other_app(name):
+                del collected[name]
         prefixes = tuple(f"{module}." for module in modules) or ""
         own = {name: each for name, each in collected.items() if f"{each.module}.".startswith(prefixes)}
         if not own and not modules:
@@ -215,6 +223,15 @@ class LoadedRelease:
             self._on_change(ReleaseLoad(ReleasePhase.WORN, self._described))
 
 
+def _of_other_apps(table: ReleaseTable, release: AppRelease) -> Callable[[str], bool]:
+    """Return a test of whether a function belonged to another app when a release was deployed."""
+    if release.state == STARTING:
+        others = {each.name for other, each in table.functions(SERVING) if other.app != release.app}
+        return lambda name: name in others
+    own = {each.name for each in release.functions}
+    return lambda name: name not in own
+
+
 def _fetch(kvs: KvsClient, prefix: str, hashes: Sequence[bytes]) -> dict[bytes, bytes]:
     keys = {prefix + hash.hex(): hash for hash in hashes}
     return {keys[key]: found.value for key, found in kvs.get_many(keys).items() if isinstance(found, LWW)}
@@ -249,6 +266,8 @@ def _described(name: str, declared: declarations.Declared) -> bytes:
         batch_size=settings.batch_size,
         batch_wait_s=settings.batch_wait_s,
         replicas=settings.replicas,
+        schedules=declared.schedules,
+        queue=declared.queue,
     ).SerializeToString()
 
 

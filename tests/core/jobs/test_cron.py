@@ -79,8 +79,7 @@ def test_a_wrong_expression(expression: str) -> None:
 )
 def test_the_spelling_of_crontab(expression: str, times: list[str]) -> None:
     cron, at = Cron(expression, ""), unix_s("07-01 12:00+00:00")  # a Thursday
-    cron.check_steps()
-    assert [at := cron.after(at) for _ in times] == [unix_s(f"{each}+00:00") for each in times]
+    assert [at := cron.first_after(at) for _ in times] == [unix_s(f"{each}+00:00") for each in times]
 
 
 @pytest.mark.parametrize("expression", ["@yearly", "@annually"])
@@ -96,7 +95,7 @@ def test_a_yearly_time(expression: str) -> None:
 )  # fmt: skip
 def test_a_step_that_is_longer_than_its_range(expression: str) -> None:
     with pytest.raises(BadMessageError, match="cannot mean every"):
-        Cron(expression, "").check_steps()
+        Cron(expression, "").first_after(0)
 
 
 @pytest.mark.parametrize("timezone", ["Berlin", "Europe", "/UTC", "x" * 300])

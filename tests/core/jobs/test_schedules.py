@@ -4,11 +4,13 @@ from unittest import mock
 
 import pytest
 
+from ray_sched import Periodic
 from ray_sched.core.jobs.cron import Cron
 from ray_sched.core.jobs.rows import Commit
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
+from ray_sched.wire.apps_pb2 import AppRelease, DeployedFunction, DjangoProject
 from ray_sched.wire.calls_pb2 import CallOptions
 from tests.core.jobs.actions import listed, schedule
 from tests.world.head import DAY, HOUR, Head
@@ -44,6 +46,55 @@ def test_the_jobs_of_a_deployed_function_have_the_options_of_its_release(head: H
     head.later(HOUR)
     options = head.handler.owner.table.calls[listed(head)[0].last_job].header.options
     assert (options.retries, options.priority) == (1, 3)
+
+
+def deploy(head: Head, *schedules: Periodic, number: int = 1, queue: str = "") -> None:
+    function = DeployedFunction(name="f", queue=queue, schedules=[each.serialized("f") for each in schedules])
+    django = DjangoProject(time_zone="Asia/Tokyo")
+    release = AppRelease(number=number, state=AppRelease.SERVING, functions=[function], django=django)
+    head.handler.owner.known.learn_releases((release.SerializeToString(),))
+    head.handler.jobs.follow_releases(head.now)
+
+
+def test_declared_schedules_follow_the_release_and_leave_the_others_alone(head: Head) -> None:
+    schedule(head)
+    deploy(head, Periodic("@daily"), Periodic("@weekly", name="weekly"))
+    assert [(each.name, each.cron) for each in listed(head) if each.name != "report"] == [
+        ("f", "@daily"),
+        ("weekly", "@weekly"),
+    ]
+    with pytest.raises(RaySchedError, match="is declared in the code of f"):
+        head.handler.jobs.schedules.check_not_declared("weekly")
+    deploy(head, Periodic("@hourly"))
+    assert [(each.name, each.next_at) for each in listed(head)] == [
+        ("f", START + HOUR),
+        ("report", START + HOUR),
+    ]
+    deploy(head)
+    assert [each.name for each in listed(head)] == ["report"]
+
+
+@pytest.mark.parametrize("after_s", [HOUR - 1, HOUR, HOUR + 1])
+def test_an_unchanged_schedule_neither_misses_nor_repeats_a_run(head: Head, after_s: float) -> None:
+    schedule(head)  # the declared one takes its place
+    head.now += after_s
+    for number in range(3):
+        deploy(head, Periodic(listed(head)[0].cron, name="report"), number=number)
+        head.later(2)
+        if head.running:
+            head.finish()
+    assert len(head.jobs()) == 1
+    assert [(each.last_at, each.next_at) for each in listed(head)] == [(START + HOUR, START + 2 * HOUR)]
+
+
+@pytest.mark.parametrize(
+    ("queue", "chosen", "zone"), [("", None, "UTC"), ("mail", None, "Asia/Tokyo"), ("mail", "UTC", "UTC")]
+)
+def test_the_schedule_of_a_django_task_has_the_projects_time_zone(
+    head: Head, queue: str, chosen: str | None, zone: str
+) -> None:
+    deploy(head, Periodic("@daily", timezone=chosen), queue=queue)
+    assert [each.timezone for each in listed(head)] == [zone]
 
 
 def test_after_an_outage_the_latest_missed_time_runs_once(head: Head) -> None:
@@ -149,7 +200,7 @@ def test_a_refused_schedule_changes_nothing(head: Head) -> None:
 def test_a_step_that_cannot_hold_is_refused_but_a_stored_one_goes_on(head: Head) -> None:
     with pytest.raises(RaySchedError, match="cannot mean every 90 minutes"):
         schedule(head, cron="*/90 * * * *")
-    with mock.patch.object(Cron, "check_steps"):  # as earlier versions did
+    with mock.patch.object(Cron, "_check_steps"):  # as earlier versions did
         schedule(head, cron="*/90 * * * *")
     head.down_and_up()
     head.later(HOUR)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from ray_sched.core.catalog.function_settings import FunctionSettings, private_name
 from ray_sched.core.catalog.nameless_releases import FunctionVersions
 from ray_sched.core.scheduling.scaling import needed_by_calls
 from ray_sched.errors import BadMessageError
+from ray_sched.wire.apps_pb2 import AppRelease, DeployedFunction
+from ray_sched.wire.calls_pb2 import OuterCall
 from tests.world.group import Group
 from tests.world.messages import CHAIN, functions, header, ids
 
@@ -85,6 +89,70 @@ def test_a_release_gets_executors_by_how_busy_they_are(busy: float, needed: int)
     group.finish(*group.call())
     group.report(0, busy=busy)
     assert needed_by_calls(group.dispatcher.waiting, group.table, {}, group.now) == {"shop@1": needed}
+
+
+# --- nested calls ---
+
+NESTED: Any = {"depth": 1, "outer": OuterCall(releases=["other@7", "shop@1"])}
+
+
+def drain(group: Group, *old: DeployedFunction) -> None:
+    release = AppRelease(app="shop", number=1, state=AppRelease.DRAINING, functions=old)
+    group.owner.known.learn_releases((release.SerializeToString(),) if old else ())
+    group.dispatcher.targets.clear()
+
+
+@pytest.fixture
+def switched() -> Group:
+    """Executor 1 has release 1, which drains. Executor 2 has release 2, which has renamed `old` to `new`."""
+    group = Group(1)
+    serve(group, f="shop@2", new="shop@2")
+    drain(group, DeployedFunction(name="f"), DeployedFunction(name="old"))
+    group.join(1, kind="shop@1")
+    group.join(2, kind="shop@2")
+    return group
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "tid"),
+    [("f", NESTED, 1), ("old", NESTED, 1), ("new", NESTED, 2), ("g", NESTED, 0), ("f", {"depth": 1}, 2)],
+)
+def test_a_nested_call_stays_in_its_callers_release_if_that_has_the_function(
+    switched: Group, name: str, fields: Any, tid: int
+) -> None:
+    assert switched.tids(switched.call(name, **fields)) == [tid]
+
+
+def test_a_nested_job_goes_to_the_live_release(switched: Group) -> None:
+    assert switched.tids(switched.call(detached=True, **NESTED)) == [2]
+
+
+def test_the_steps_of_a_nested_dag_stay_in_its_callers_release(switched: Group) -> None:
+    first = switched.plans[CHAIN].chain[0]
+    serve(switched, **{first: "shop@2"})
+    drain(switched, DeployedFunction(name=first))
+    assert switched.tids(switched.call(CHAIN, **NESTED)) == [1]
+
+
+def test_a_waiting_nested_call_stays_at_the_switch_and_moves_when_its_release_has_ended() -> None:
+    group = Group(1)
+    serve(group, f="shop@1")
+    group.call(id="nested", **NESTED)
+    group.call(id="outer")
+    serve(group, f="shop@2")
+    drain(group, DeployedFunction(name="f"))
+    assert ids(group.join(2, kind="shop@2")) == ["outer"]
+    assert group.finish(2) == []
+    drain(group)
+    assert ids(group.flush()) == ["nested"]
+
+
+def test_nested_calls_form_the_batches_of_their_own_release() -> None:
+    group = Group(1)
+    serve(group, f="shop@2")
+    drain(group, DeployedFunction(name="f", batch_size=2))
+    group.submit(header(**NESTED), "a", "b", "c")
+    assert ids(group.join(1, kind="shop@1")) == ["a", "b"]
 
 
 # --- nameless releases ---
