@@ -10,6 +10,7 @@ from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.releases import DRAINING, FAILED, KEPT, RETIRED, SERVING, ReleaseTable
 from ray_sched.errors import BadMessageError
 from ray_sched.wire.apps_pb2 import AppRelease, AppRequest, DeployedFunction, ReleaseSettings
+from ray_sched.wire.jobs_pb2 import Schedule
 
 _ids = map(str, itertools.count())
 
@@ -61,6 +62,26 @@ def test_a_function_belongs_to_one_app() -> None:
     shop, blog = deploy(table), deploy(table, "blog")
     assert (shop.state, blog.state) == (SERVING, FAILED)
     assert "'f' belongs to app 'shop'" in blog.error
+
+
+@pytest.mark.parametrize(
+    ("names", "error"), [("a", "'a' belongs to app 'shop'"), ("bb", "several schedules have the name 'b'")]
+)
+def test_a_declared_schedule_has_a_name_of_its_own(names: str, error: str) -> None:
+    table = ReleaseTable()
+    for app, own in ("shop", "a"), ("shop", "a"), ("blog", names):
+        schedules = [Schedule(name=name).SerializeToString() for name in own]
+        table.switch(start(table, app), [DeployedFunction(name=app, schedules=schedules)])
+    assert [each.state for each in table.all] == [DRAINING, SERVING, FAILED]
+    assert error in table.all[-1].error
+
+
+def test_a_rollback_has_the_packages_of_the_earlier_release() -> None:
+    table = ReleaseTable()
+    for version in 1, 2:
+        deploy(table).lock.lines.append(f"pricing=={version}")
+    roll_back(table)
+    assert table.all[-1].lock.lines == ["pricing==1"]
 
 
 def test_files_are_removed_with_the_last_release_that_has_them() -> None:
