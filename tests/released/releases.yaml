@@ -21,5 +21,7 @@
       - tests/apps/test_folders.py::test_the_archive_of_an_earlier_version_runs_and_can_be_returned_to
     it passes stored pins to an internal function, which the store's migration now drops:
       - tests/apps/test_requirements.py::test_requirements_extend_those_of_the_kind_within_our_bounds
+    it gives Ray the result of an internal function, but Ray now gets only a lock:
+      - tests/apps/test_requirements.py::test_ray_accepts_a_remote_requirements_file
 
 reworded: {}
