@@ -21,6 +21,7 @@ SINGLE_USERS = {
     "executor/code/release_finder.py": {"_frozen_importlib_external", "_NamespaceLoader"},  # importlib
     "executor/process/child_processes.py": {"_extra_reducers"},  # multiprocessing
     "executor/process/environment.py": {"_Environ", "_collections_abc", "_data", "_initializing"},  # os
+    "executor/process/leftovers.py": {"_cleanup"},  # subprocess
     "executor/run/previews.py": {"_meta"},  # Django, which documents it
     "anna_client.py": {"_deserialize"},  # anna
     "runtime/spans.py": {"_TRACER_PROVIDER"},  # opentelemetry

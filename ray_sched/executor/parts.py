@@ -28,10 +28,8 @@ from ray_sched.executor.io.program_notices import ProgramNotices
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.process import alarm, memory_guard, previous_process
-from ray_sched.executor.process.allocator import Allocator
-from ray_sched.executor.process.call_cores import CallCores
+from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.executor.process.exit_hooks import ExitHooks
-from ray_sched.executor.process.thread_settings import ThreadSettings
 from ray_sched.executor.run.argument_reader import ArgumentReader
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
@@ -118,8 +116,6 @@ class Components(ExecutorBase):
         """The outcome of the runs that the previous process had started."""
         self.exit_hooks = ExitHooks()
         self.reports.memory_bytes = executor.call_memory_bytes or memory_guard.spare_memory(usable_cores())
-        self.cores = CallCores() if owns_process else None
-        self.allocator = Allocator.tuned() if owns_process else None
         if owns_process:
             self.exit_hooks.install(is_app=isinstance(release, LoadedRelease))
             self.previous_end = previous_process.take_over(self._guarded_path).outcome()
@@ -142,7 +138,8 @@ class Components(ExecutorBase):
         if not is_local:
             nesting.home = self._home
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
-        self.programs = LoadedPrograms(folder, self._stored_program) if owns_process else None
+        self.settings = CallSettings(owns_process=owns_process, local_home=self._home if is_local else None)
+        self.programs = LoadedPrograms(folder, self._stored_program, self.settings) if owns_process else None
         self.functions = Functions(code.read, self.library, self.programs, CloudburstLibrary(self.library))
         self.notices = ProgramNotices(self.reports, self.programs, self.functions)
         self.prints.source_at = self.functions.source_at
@@ -156,9 +153,8 @@ class Components(ExecutorBase):
             depart_linger_s=constants.depart_linger_s,
             limit=MAX_WAITING,
         )
-        self.thread_settings = ThreadSettings(self._home if is_local else None)
         self.stack = CallStack(self.load, self._set_alarm)
-        self.loop = loop_of_local_groups() if is_local else EventLoop(self.thread_settings.apply)
+        self.loop = loop_of_local_groups() if is_local else EventLoop(self.settings)
         self.endings = Endings(
             self, self.functions, self.reports, self.cloudburst_answers, self.blobs, self.prints
         )
@@ -166,7 +162,7 @@ class Components(ExecutorBase):
             self,
             self.loop,
             self.endings,
-            self.thread_settings.apply,
+            self.settings,
             self._on_async_change,
             self.reports.status,
         )
@@ -195,7 +191,7 @@ class Components(ExecutorBase):
 
     def share_thread_settings(self) -> None:
         """Give the other threads the settings that a `setup` has just made in this one."""
-        self.thread_settings.capture()
+        self.settings.capture_thread()
         self.loop.prepare_again()
         self.async_calls.threads.clear()
 

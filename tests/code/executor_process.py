@@ -23,6 +23,7 @@ from ray_sched.code import definitions, sources
 from ray_sched.code.surroundings import SentEnvironment
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import LoadedPrograms
+from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.pickling import met_code
 from ray_sched.runtime import nesting, program_warnings
 from ray_sched.runtime.placeholders import using
@@ -79,7 +80,11 @@ def _serve(folder: Path) -> None:
     archive = b""
     nesting.on_warning = warned.append
     program_warnings.can_reach_program = lambda: True
-    functions = Functions(lambda key: None, None, LoadedPrograms(folder / "programs", lambda name: archive))
+    functions = Functions(
+        lambda key: None,
+        None,
+        LoadedPrograms(folder / "programs", lambda name: archive, CallSettings(owns_process=True)),
+    )
     while sys.stdin.buffer.peek(1):  # type: ignore[attr-defined]
         name, body, archive, arguments = pickle.load(sys.stdin.buffer)
         try:

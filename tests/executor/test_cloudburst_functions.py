@@ -188,10 +188,11 @@ def test_classes_that_the_executor_imports_are_pickled_by_name(tmp_path: Path) -
 import pathlib, pickle, tables
 from ray_sched.code import sources
 from ray_sched.executor.code.program_modules import LoadedPrograms
+from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.serialization.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
-programs = LoadedPrograms(pathlib.Path("programs"), bytes)
+programs = LoadedPrograms(pathlib.Path("programs"), bytes, CallSettings(owns_process=True))
 ours = programs.of(cb.Value(sources=sources.pack(sources.Manifest("", {}, [], ""), {}).archive))
 for program in (None, ours, None, ours):
     programs.enter(program)

@@ -21,7 +21,7 @@ import zipfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from enum import Enum, auto
-from functools import cached_property
+from functools import cached_property, partial
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path, PurePosixPath
 from types import CodeType, ModuleType
@@ -34,6 +34,7 @@ from ray_sched.code.sources import IMPORT_FOLDERS, MANIFEST, Manifest, Sources
 from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.executor.code.module_variables import ModuleVariables, SavedVariables
 from ray_sched.executor.code.release_finder import ReleaseFinder
+from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.import_log import working_directory
 from ray_sched.journal.runtime_folder import make_again
@@ -247,7 +248,7 @@ class LoadedPrograms:
         fetch: Returns the archive that is stored under a name.
     """
 
-    def __init__(self, folder: Path, fetch: Callable[[str], bytes]) -> None:
+    def __init__(self, folder: Path, fetch: Callable[[str], bytes], settings: CallSettings) -> None:
         self.current: LoadedProgram | None = None
         self.check_switch: Callable[[], None] = lambda: None
         """Raises CannotShareError unless the process may get another program."""
@@ -263,8 +264,7 @@ class LoadedPrograms:
         """Modules of this process that are hidden by the current program's modules of the same names."""
         self._searched: set[str] = set()
         """The top-level modules outside of its archive that the current program has tried to import."""
-        self._settings = self._without_program = ProgramSettings(ProcessSurroundings())
-        """The settings that the process has now."""
+        self._settings = settings
         self._home = os.getcwd()
         self._path = sys.path.copy()
         self._finder = _ProgramFinder()
@@ -319,14 +319,14 @@ class LoadedPrograms:
         """
         if program is not self.current:  # no system call for each call
             self.check_switch()
-            self._switch(program)
-        self._settings.restore_in_context()
+            self._settings.switch_program(partial(self._switch, program))
+        self._settings.enter_program()
 
     def resume(self, program: LoadedProgram | None, variables: SavedVariables) -> None:
         """Return to an earlier `state`, without any check."""
         if program is not self.current:
-            self._switch(program)
-        self._settings.restore_in_context()
+            self._settings.switch_program(partial(self._switch, program))
+        self._settings.enter_program()
         if program is not None:
             program.variables.resume(variables)
 
@@ -335,15 +335,13 @@ class LoadedPrograms:
         if self.current is not None:
             self.current.variables.add_to_latest(variables, self.check_variables)
 
-    def _switch(self, program: LoadedProgram | None) -> None:
-        self._settings.save()
+    def _switch(self, program: LoadedProgram | None) -> ProgramSettings | None:
         self._switch_modules(program)
         try:
             os.chdir(self._home if program is None else program.manifest.folder or self._home)
         except OSError:  # this machine does not have the program's folder
             os.chdir(self._home)
-        self._settings = self._without_program if program is None else program.settings
-        self._settings.restore()
+        return None if program is None else program.settings
 
     def _switch_modules(self, program: LoadedProgram | None) -> None:
         if self.current is not None:

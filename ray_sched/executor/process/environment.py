@@ -66,6 +66,17 @@ def value_of(name: str) -> str | None:
     return None if value is None else os.fsdecode(value)
 
 
+def swap(variables: Mapping[str, str | None]) -> dict[str, str | None]:
+    """Set variables without counting them as the program's, and return their former values. None removes."""
+    former = {name: value_of(name) for name in variables}
+    for name, value in variables.items():
+        if value is None:
+            os.environb.pop(os.fsencode(name), None)
+        else:
+            os.environb[os.fsencode(name)] = os.fsencode(value)
+    return former
+
+
 def save() -> SavedEnvironment:
     return SavedEnvironment(_variables(), {*_from_imports}, {*_chosen})
 

@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 
 from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.executor.process import environment
+from ray_sched.executor.process.thread_counts import ThreadCounts
 
 _replaced_levels: Final[dict[str, int]] = {}
 """The levels that named loggers had before they got those of the present program."""
@@ -42,7 +43,8 @@ class _Setting(NamedTuple):
 class ProgramSettings:
     """The settings of one program. Create the first of these objects before a function runs."""
 
-    def __init__(self, surroundings: ProcessSurroundings) -> None:
+    def __init__(self, surroundings: ProcessSurroundings, counts: ThreadCounts | None = None) -> None:
+        self.counts = counts or ThreadCounts()
         initial, self._of_context = _initial()
         self._of_process = initial | {"environment": initial["environment"].with_variables(surroundings.env)}
         if surroundings.argv:
@@ -57,6 +59,7 @@ class ProgramSettings:
     def inherit(self, other: ProgramSettings) -> None:
         """Take over the settings of a program whose modules this one uses. Imports may have changed them."""
         own = "sys.path", "working directory"
+        self.counts = other.counts
         self._of_process = {name: value for name, value in other._of_process.items() if name not in own}
         self._of_context = _get_all(_OF_CONTEXT) if _context_owner.get() is other else other._of_context
 

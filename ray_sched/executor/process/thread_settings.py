@@ -4,9 +4,12 @@ Each gets its own copy, so that no call changes the settings of another one:
 
 | the run thread has | the others get |
 | --- | --- |
-| a context variable | a copy of containers and of objects with `__copy__`; any other object as it is |
-| an attribute of `threading.local` or of asgiref's `Local` | a copy of plain data; no other object |
+| a context variable | a deep copy of its data; the other objects in it as they are |
+| an attribute of `threading.local` or of asgiref's `Local` | a deep copy if it has only data; else nothing |
 | a mode of PyTorch | the same mode |
+
+*Data* is an object that compares by value, such as a `Counter` or a dataclass: an equal copy can replace it.
+An object that compares by identity, such as a lock or a pool, is copied only by its own `__copy__`.
 
 Libraries keep objects such as connections in a local because these are meant for one thread. Each thread
 creates its own.
@@ -22,50 +25,37 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import tzinfo
-from decimal import Decimal
 from enum import Enum
 from functools import partial
 from gettext import NullTranslations
 from types import ModuleType
 from typing import Any, Final
 
-from ray_sched.code.plain_data import CONSTANTS, CONTAINERS
+from ray_sched.code.plain_data import CONSTANTS
 from ray_sched.executor.process.asgiref_internals import attributes_in, with_attributes
 from ray_sched.runtime import nesting
 
-MAX_DEPTH: Final = 4
-READ_ONLY: Final = (Decimal, Enum, tzinfo, NullTranslations, ModuleType)
-"""These count as plain data, too. The last three are Django's time zone, language and URLconf."""
+READ_ONLY: Final = (type, Enum, tzinfo, NullTranslations, ModuleType)
+"""A local may pass these on, too. The last three are Django's time zone, language and URLconf."""
 Change = Callable[[], object]
 
 
 class ThreadSettings:
-    def __init__(self, local_home: nesting.Home | None = None) -> None:
-        """`local_home` is set in local mode. It tells each thread which group its nested calls go to."""
-        self._local_home = local_home
-        self._context: contextvars.Context | None = None
-        self._changes: list[Change] = []
+    """A snapshot of the settings of the thread that creates it."""
 
-    def capture(self) -> None:
-        """Remember the settings of the present thread."""
-        self._context = separate_context()
-        self._context.run(nesting.caller.set, None)  # a call may have run the `setup`
+    def __init__(self) -> None:
+        self.context = separate_context()
+        self.context.run(nesting.caller.set, None)  # a call may have run the `setup`
         self._changes = [*_of_locals()]
         with suppress(Exception):  # an old version lacks some functions
             self._changes.extend(_of_torch(sys.modules["torch"]))
 
     def apply(self) -> None:
         """Give the present thread these settings."""
-        if self._context is not None:
-            _set_copies(self._context)
-        nesting.set_thread_home(self._local_home)
+        _set_copies(self.context)
         for change in self._changes:
             with suppress(Exception):  # a subclass of `threading.local` may refuse an attribute
                 change()
-
-    def new_context(self) -> contextvars.Context:
-        """Return the `separate_context` of the captured settings; without any, of the present thread."""
-        return separate_context(self._context)
 
 
 def separate_context(original: contextvars.Context | None = None) -> contextvars.Context:
@@ -108,26 +98,54 @@ def _set_copy(local: object, name: str, value: Any) -> None:
 
 
 def _plain_copies(attributes: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: _copied(value) for name, value in attributes.items() if _is_plain(value, MAX_DEPTH)}
+    return {name: _copied(value) for name, value in attributes.items() if _is_plain(value)}
 
 
-def _is_plain(value: Any, depth: int) -> bool:
-    if type(value) not in CONTAINERS:
-        return type(value) in CONSTANTS or issubclass(type(value), READ_ONLY)
-    items = value.items() if type(value) is dict else value
-    return depth > 0 and all(_is_plain(item, depth - 1) for item in items)
+def _is_plain(value: Any) -> bool:
+    return all(_is_data(part) or issubclass(type(part), READ_ONLY) for part in _parts_of(value))
 
 
-def _copied(value: Any, depth: int = MAX_DEPTH) -> Any:
-    kind = type(value)
-    if kind in CONSTANTS or not depth:
+def _is_data(value: Any) -> bool:
+    """An object with a destructor is no data: its copy would close what the original still uses."""
+    kind: Any = type(value)
+    return kind.__eq__ is not object.__eq__ and not hasattr(kind, "__del__")
+
+
+def _parts_of(value: Any) -> list[Any]:
+    """Return a value and, if it is data, the objects in it. Each comes after its own parts."""
+    parts: list[Any] = []
+    seen: set[int] = set()
+    unvisited = [(value, False)]
+    while unvisited:
+        part, is_expanded = unvisited.pop()
+        if is_expanded:
+            parts.append(part)
+        elif type(part) not in CONSTANTS and id(part) not in seen:
+            seen.add(id(part))
+            unvisited.append((part, True))
+            if _is_data(part):
+                unvisited += [(each, False) for each in gc.get_referents(part)]
+    return parts
+
+
+def _copied(value: Any) -> Any:
+    if type(value) in CONSTANTS:
         return value
-    with suppress(Exception):  # `__copy__` may run any code, and another thread may change a container
-        if kind is dict:
-            return {key: _copied(item, depth - 1) for key, item in value.items()}
-        if kind in CONTAINERS:
-            return kind(_copied(item, depth - 1) for item in value)
-        if hasattr(kind, "__copy__") and not hasattr(kind, "__array__"):  # an array may take gigabytes
+    if not _is_data(value):
+        return _own_copy(value)
+    parts = _parts_of(value)
+    copies = {id(part): _own_copy(part) for part in parts if not _is_data(part)}
+    for part in filter(_is_data, parts):  # one at a time, so that a failure leaves only that part shared
+        try:
+            copies[id(part)] = copy.deepcopy(part, copies)
+        except Exception:  # it may run any code, and another thread may change a container
+            copies[id(part)] = part
+    return copies[id(value)]
+
+
+def _own_copy(value: Any) -> Any:
+    if hasattr(type(value), "__copy__"):
+        with suppress(Exception):
             return copy.copy(value)
     return value
 

@@ -32,6 +32,7 @@ from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.process.asgiref_internals import adopt_locals
+from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.executor.process.thread_settings import separate_context
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.endings import Endings
@@ -98,11 +99,6 @@ class CallThreads:
         if thread in self._all:
             self._idle.append(thread)
 
-    def run_in_idle(self, work: Callable[[], None]) -> None:
-        """Let each idle thread call a function."""
-        for thread in self._idle:
-            thread.submit(work)
-
     def discard(self, thread: CallThread) -> None:
         self._all.discard(thread)
         thread.close()
@@ -148,7 +144,7 @@ class AsyncCalls:
         base: ExecutorBase,
         loop: EventLoop,
         endings: Endings,
-        prepare_thread: Callable[[], None],
+        settings: CallSettings,
         on_change: Callable[[], None],
         send_status: Callable[[], None],
     ) -> None:
@@ -162,7 +158,8 @@ class AsyncCalls:
         self._lock = base.lock
         self._load = base.load
         self._loop = loop
-        self.threads = CallThreads(prepare_thread)
+        self._settings = settings
+        self.threads = CallThreads(settings.prepare_thread)
         self._endings = endings
         self._limit = base.config.executor.max_async_calls
         self._on_change = on_change
@@ -405,6 +402,7 @@ class AsyncCalls:
     # --- in the thread of a call ---
 
     def _run_in_thread(self, call: AsyncCall, work: Callable[[], Any], thread: CallThread) -> None:
+        self._settings.enter_thread()
         adopt_locals()
         nesting.caller.set(call.caller)
         with nesting.lending(call.caller):
@@ -424,6 +422,7 @@ class AsyncCalls:
             yield
         finally:
             self._count_wait(call, -1, for_reader=False)
+            self._settings.enter_thread()
         if call in self._abandoned and call.thread == threading.get_ident():
             raise Abandoned
 

@@ -15,6 +15,7 @@ from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.load import FOR_READER, ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.code.program_modules import ProcessState
+from ray_sched.executor.process.call_settings import CallCores
 
 
 class Abandoned(BaseException):
@@ -54,6 +55,8 @@ class RunningFunction:
     """While it waits: only deeper calls may run."""
     needs: ProcessState | None = field(default=None, init=False)
     """Until it works again after a wait: the program and the variables with which it continues."""
+    cores: CallCores | None = field(default=None, init=False)
+    """Set if it has `num_cpus`, once it is loaded."""
     on_limit: Callable[[], None] = lambda: None
     """Called when `ends_at` has changed."""
 
@@ -100,6 +103,12 @@ class CallStack:
     def open_runs(self) -> int:
         """How many calls run and do not wait for others. Any thread may read it."""
         return sum([len(each.requests) or 1 for each in self.all.copy() if not each.waiting_threads])
+
+    @property
+    def cores(self) -> CallCores | None:
+        """The cores of the latest function that does not wait for a call."""
+        working = [each for each in self.all if not each.waiting_threads]
+        return working[-1].cores if working else None
 
     def of_this_thread(self) -> RunningFunction | None:
         """Return the function that the present thread runs."""

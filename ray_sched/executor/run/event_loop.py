@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from ray_sched.asyncio_internals import MovableLoop
+from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import add_note
 
@@ -46,13 +47,13 @@ class _Loop(MovableLoop):
 
 
 class EventLoop:
-    """A loop that starts at its first use. `prepare_thread` is called in each thread that runs it."""
+    """A loop that starts at its first use."""
 
-    def __init__(self, prepare_thread: Callable[[], None], *, is_shared: bool = False) -> None:
+    def __init__(self, settings: CallSettings, *, is_shared: bool = False) -> None:
         self.is_shared = is_shared
         self.step: TaskStep | None = None
         """The step that runs now."""
-        self._prepare_thread = prepare_thread
+        self._settings = settings
         self._loop: _Loop | None = None
         self._thread: threading.Thread | None = None
         self._replacing = threading.Lock()
@@ -74,13 +75,9 @@ class EventLoop:
         return set() if self._loop is None else asyncio.all_tasks(self._loop)
 
     def prepare_again(self) -> None:
-        """Call `prepare_thread` in the present thread of the loop, if it has one."""
-        self.run_soon(self._prepare_thread)
-
-    def run_soon(self, work: Callable[[], None]) -> None:
-        """Call a function in the present thread of the loop, if it has one."""
+        """Give the present thread of the loop the captured settings, if the loop has one."""
         if self._loop is not None:
-            self._loop.call_soon_threadsafe(work, context=contextvars.Context())
+            self._loop.call_soon_threadsafe(self._settings.prepare_thread, context=contextvars.Context())
 
     def replace_thread(self, step: TaskStep) -> None:
         """Run the loop in a new thread if a step still blocks it. The blocked thread ends after that step."""
@@ -100,7 +97,7 @@ class EventLoop:
         self._thread.start()
 
     def _run(self, loop: _Loop) -> None:
-        self._prepare_thread()
+        self._settings.prepare_thread()
         while self._loop is loop:
             with contextlib.suppress(SystemExit, KeyboardInterrupt):  # the task has them as its error, too
                 loop.run_forever()
@@ -112,6 +109,7 @@ class EventLoop:
     def _run_step(self, callback: Callable[..., None], *args: Any) -> None:
         self.step = step = TaskStep(nesting.caller.get(), time.monotonic(), threading.get_ident())
         try:
+            self._settings.enter_thread()
             callback(*args)
         finally:
             with self._replacing:
@@ -127,7 +125,7 @@ def loop_of_local_groups() -> EventLoop:
 @functools.cache
 def _shared_loop(pid: int) -> EventLoop:
     """A forked process needs its own, because it has no thread of its parent."""
-    return EventLoop(lambda: None, is_shared=True)
+    return EventLoop(CallSettings(owns_process=False), is_shared=True)
 
 
 def explain_other_loop(error: BaseException) -> None:

@@ -25,6 +25,7 @@ from ray_sched.executor.code.django_tasks import close_connections
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.parts import Components
+from ray_sched.executor.process.call_settings import CallCores
 from ray_sched.executor.process.forks import end_if_child
 from ray_sched.executor.process.thread_settings import take_changes
 from ray_sched.executor.run.call_stack import RunningFunction
@@ -64,12 +65,6 @@ class FunctionRunner:
 
     def run(self, run: Run, running: RunningFunction) -> list[bool]:
         """Run a function, or the rest of a chain. Return whether each request is done (see `Finished`)."""
-        if (num_cpus := run.requests[0].header.num_cpus) and (cores := self._parts.cores) is not None:
-            with cores.used(num_cpus):
-                return self._run(run, running)
-        return self._run(run, running)
-
-    def _run(self, run: Run, running: RunningFunction) -> list[bool]:
         if run.batched:
             return self._run_batch(run, running)
         parts, [request], started = self._parts, run.requests, running.began
@@ -115,7 +110,7 @@ class FunctionRunner:
         """Return the function's result for a request, a `Failed`, or `STARTED`."""
         parts, header = self._parts, request.header
         try:
-            function, library = self._load_function(request)
+            function, library = self._load_function(request, running)
             given = parts.argument_reader.read(request, not is_plain(function))
             if header.as_json:
                 given = self._converted(request, given, running, is_of_dag=False)
@@ -158,7 +153,7 @@ class FunctionRunner:
         """Return what `_result` does for each request."""
         parts, first = self._parts, requests[0]
         try:
-            function, library = self._load_function(first)
+            function, library = self._load_function(first, running)
             if not _takes_batches(function, first):  # it was registered again without them
                 return [self._result_alone(request, running) for request in requests]
             convert = partial(self._converted, running=running, is_of_dag=not served_of(function))
@@ -187,9 +182,12 @@ class FunctionRunner:
 
     # --- before the call ---
 
-    def _load_function(self, request: RunRequest) -> tuple[Callable[..., Any], object]:
-        """Return a request's function, and its library."""
+    def _load_function(
+        self, request: RunRequest, running: RunningFunction
+    ) -> tuple[Callable[..., Any], object]:
+        """Return a request's function and its library, and give the process the request's settings."""
         parts, header = self._parts, request.header
+        parts.settings.use_cores(None)  # imports outlast the call, so they must not see its size
         is_shared = parts.load.waits or parts.async_calls.all
         if is_shared and not request.position:
             # All functions of a chain must be able to run here. Only now can it still go elsewhere.
@@ -205,6 +203,9 @@ class FunctionRunner:
         if is_shared:
             is_async = _runs_in_loop(request, function) or self.threads_of(request, function) > 1
             parts.occupancy.check_start(request, is_async=is_async)
+        if header.num_cpus:
+            running.cores = CallCores(header.num_cpus)
+            parts.settings.use_cores(running.cores)
         return function, parts.functions.library_of(request.function)
 
     def _converted(
@@ -255,7 +256,7 @@ class FunctionRunner:
         return None
 
     def _start_in_thread(self, request: RunRequest, work: Callable[[], Any], threads: int) -> object:
-        context = self._parts.thread_settings.new_context()
+        context = self._parts.settings.new_context()
         try:
             self._parts.async_calls.start_in_thread(request, partial(self._in_thread, work), threads, context)
         except RuntimeError as error:

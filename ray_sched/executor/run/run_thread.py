@@ -45,8 +45,7 @@ from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components
-from ray_sched.executor.process import previous_process
-from ray_sched.executor.process.allocator import IDLE_S, Allocator
+from ray_sched.executor.process import leftovers, previous_process
 from ray_sched.executor.run.block_runner import BlockRunner
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.function_runner import FunctionRunner
@@ -130,7 +129,7 @@ class RunThread:
         # Ray blocks it in this thread, and processes that functions start inherit that:
         # https://github.com/ray-project/ray/issues/31805
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-        parts.thread_settings.apply()
+        parts.settings.prepare_thread()
         try:
             with parts.lock:
                 self._answer_previous_calls()
@@ -222,20 +221,20 @@ class RunThread:
         parts.cloudburst_answers.retry()
         if parts.occupancy.update(now):
             self._reports.status()
-        if parts.allocator is not None:
-            self._release_memory_if_idle(parts.allocator, now)
+        if parts.programs is not None:
+            self._remove_leftovers(now)
         may_load = not self.running.all and not parts.occupancy.restart_reason
         if may_load and isinstance(release, LoadedNamelessRelease) and release.is_behind:
             self._as_setup(release.kind, partial(release.update, parts.functions, parts.unlocked))
 
-    def _release_memory_if_idle(self, allocator: Allocator, now: float) -> None:
+    def _remove_leftovers(self, now: float) -> None:
         parts = self._parts
+        if not parts.occupancy.has_calls:
+            leftovers.reap_children()
         last_work = max(self.last_work, parts.async_calls.ended_at)
-        if self._released_at < last_work + IDLE_S <= now:
+        if self._released_at < last_work + leftovers.IDLE_S <= now:
             self._released_at = now
-            allocator.release()
-            parts.async_calls.threads.run_in_idle(allocator.shorten_heap)
-            parts.loop.run_soon(allocator.shorten_heap)
+            leftovers.release_memory()
 
     # --- messages and events ---
 
@@ -429,7 +428,9 @@ class RunThread:
             if parts.notices.read_by_setup:
                 parts.notices.report_setup()
             try:
-                is_item = first.header.is_plain_item and len(running.all) == 1 and not run.batched
+                # An abandoned function is not in `all`, but may have left its cores.
+                is_alone = len(running.all) == 1 and not parts.settings.cores
+                is_item = first.header.is_plain_item and is_alone and not run.batched
                 if is_item and (of_items := self._blocks.function_of(first)) is not None:
                     self._blocks.run(first, of_items, function, caller, partial(self._ends_block, run))
                     return True
@@ -439,6 +440,8 @@ class RunThread:
                 return False
             finally:
                 running.end(function)
+                if running.all or parts.settings.cores:
+                    parts.settings.use_cores(running.cores)
             needs_recycling = self._release is not None and self._count_calls(self._release, run)
             is_tracked_by_queue = first.owner is None or run.batched or not ended[0]
             if is_tracked_by_queue:
@@ -479,7 +482,7 @@ class RunThread:
 
     def load_pins(self) -> None:
         """Load pinned functions while another function runs, because the creation of a DAG waits for them."""
-        self._parts.thread_settings.apply()  # this is a new thread
+        self._parts.settings.prepare_thread()  # this is a new thread
         with self._parts.lock:
             self.handle_events()
             while self._queue.has_pins and (load := self._queue.next_work()) is not None:
@@ -555,6 +558,8 @@ class RunThread:
                     parts.receiver.wake()  # the thread that took over
                     self._restore_variables(function)
                     function.needs = function.needs if function.waiting_threads else None
+                    parts.settings.use_cores(parts.stack.cores)
+            parts.settings.enter_thread()
             if function.is_frozen and function.thread == threading.get_ident():
                 nesting.freeze()
         if function.is_abandoned and function.thread == threading.get_ident():
@@ -566,7 +571,7 @@ class RunThread:
         def is_waiting() -> bool:
             return function.waiting_threads > 0 and function.waits == wait and function in parts.stack.all
 
-        parts.thread_settings.apply()
+        parts.settings.prepare_thread()
         with parts.lock:
             self._work_while(is_waiting)
         parts.receiver.wake()  # events that this thread has received may be for another one now

@@ -22,6 +22,7 @@ from ray_sched.executor.code import loaded_functions
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import CannotShareError, LoadedPrograms, Obstacle
+from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.kvs.lattices import LWW
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import dumps
@@ -119,7 +120,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Loaded
     monkeypatch.setattr(sources, "given", None)
     monkeypatch.setattr(variables, "set_on_executor", None)
     monkeypatch.setattr(unpickling, "program_modules", None)
-    programs = LoadedPrograms(tmp_path / "programs", lambda name: b"")
+    programs = LoadedPrograms(tmp_path / "programs", lambda name: b"", CallSettings(owns_process=True))
     yield programs
     programs.enter(None)
 

@@ -10,8 +10,11 @@ import shutil
 import subprocess
 import sys
 import threading
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -23,6 +26,7 @@ PRICES = {decimal.ROUND_UP: "2.35", decimal.ROUND_DOWN: "2.34"}
 ROUNDINGS = [*PRICES] * 2
 barrier = threading.Barrier(len(ROUNDINGS), timeout=WAIT_S)
 notes: contextvars.ContextVar[list[str]] = contextvars.ContextVar("notes")
+state: contextvars.ContextVar[Any] = contextvars.ContextVar("state")
 
 
 def setup() -> None:
@@ -62,6 +66,22 @@ def test_changes_reach_neither_overlapping_nor_later_calls(function: object, thr
             jobs = [remote.enqueue(rounding) for rounding in ROUNDINGS]
             expected = [(12, PRICES[rounding], ["setup", rounding]) for rounding in ROUNDINGS]
             assert [job.result(WAIT_S) for job in jobs] == expected
+
+
+def set_state(kind: Any) -> None:
+    state.set(kind(users=[]))
+
+
+def visit(user: str) -> list[str]:
+    state.get()["users"].append(user)
+    return state.get()["users"]
+
+
+@pytest.mark.parametrize("kind", [dict, OrderedDict, Counter, defaultdict])
+def test_a_job_does_not_see_the_data_of_another_one(kind: Any) -> None:
+    with local_group():
+        remote = ray_sched.function(visit, setup=partial(set_state, kind), threads=4)
+        assert [remote.enqueue(user).result(WAIT_S) for user in ("Alice", "Bob")] == [["Alice"], ["Bob"]]
 
 
 def test_a_call_in_a_thread_gets_the_error_of_its_setup() -> None:

@@ -19,9 +19,10 @@ import numpy as np
 
 from ray_sched.code.sources import Manifest, pack
 from ray_sched.executor.code.program_modules import PYTHON, LoadedPrograms
+from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.wire import cloudburst_pb2 as cb
 
-programs = LoadedPrograms(Path("programs").absolute(), lambda name: b"")
+programs = LoadedPrograms(Path("programs").absolute(), lambda name: b"", CallSettings(owns_process=True))
 first, second = [
     programs.of(cb.Value(sources=pack(Manifest(os.getcwd(), {}, [name], PYTHON), {}).archive))
     for name in "ab"

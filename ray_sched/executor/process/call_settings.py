@@ -1,0 +1,101 @@
+"""The one owner of what a call finds in its process and its thread, such as `os.environ`.
+
+There are three layers. Each is removed before the one below it changes, so none is saved as part of another.
+
+| layer | content | changes |
+| --- | --- | --- |
+| the program | `process_settings.py` | when the executor runs a function of another program |
+| the cores | thread counts and variables for `num_cpus` | when such a call starts, ends or lets others run |
+| the thread | `thread_settings.py`, and its part of the other layers | when a call enters the thread |
+"""
+
+from __future__ import annotations
+
+import contextvars
+from collections.abc import Callable
+
+from ray_sched.code.surroundings import ProcessSurroundings
+from ray_sched.executor.process import environment
+from ray_sched.executor.process.process_settings import ProgramSettings
+from ray_sched.executor.process.thread_counts import ThreadCounts, ThreadLibraries, variables_for
+from ray_sched.executor.process.thread_settings import ThreadSettings, separate_context
+from ray_sched.runtime import nesting
+
+
+class CallCores:
+    """The layer of one call with `num_cpus`."""
+
+    def __init__(self, num_cpus: float) -> None:
+        self.num_cpus = num_cpus
+        self.counts = ThreadCounts()
+        self.variables: dict[str, str | None] = {}
+        """Its variables while the layer is removed; otherwise the values that they replace."""
+
+
+class CallSettings:
+    """Only the thread that holds the executor's lock may switch the program or the cores.
+
+    Args:
+        owns_process: If False, the process belongs to a program, and only the layer of the thread exists.
+        local_home: Set in local mode. It tells each thread which group its nested calls go to.
+    """
+
+    def __init__(self, *, owns_process: bool, local_home: nesting.Home | None = None) -> None:
+        self.cores: CallCores | None = None
+        self._local_home = local_home
+        self._of_threads: ThreadSettings | None = None
+        self._libraries: ThreadLibraries | None = None
+        if owns_process:
+            counts = ThreadCounts()
+            self._libraries = ThreadLibraries(counts)
+            self._program = self._without_program = ProgramSettings(ProcessSurroundings(), counts)
+
+    # --- the process ---
+
+    def switch_program(self, switch_code: Callable[[], ProgramSettings | None]) -> None:
+        """Save the settings of the present program, and restore those that `switch_code` returns."""
+        assert self._libraries is not None
+        cores = self.cores
+        self.use_cores(None)
+        self._program.save()
+        self._program = switch_code() or self._without_program
+        self._program.restore()
+        self._libraries.switch(self._program.counts)
+        self.use_cores(cores)
+
+    def use_cores(self, cores: CallCores | None) -> None:
+        """Give the process the cores of a call; with None, those of the program."""
+        if cores is self.cores or self._libraries is None:
+            return
+        if self.cores is not None:
+            self.cores.variables = environment.swap(self.cores.variables)
+        if cores is not None:
+            cores.variables = environment.swap(cores.variables or variables_for(cores.num_cpus))
+        self.cores = cores
+        self._libraries.switch((cores or self._program).counts)
+
+    # --- threads ---
+
+    def enter_program(self) -> None:
+        """Give the present thread and context the settings of the program, before they run its code."""
+        self._program.restore_in_context()
+        self.enter_thread()
+
+    def enter_thread(self) -> None:
+        """Update the present thread before a call starts or continues in it. Any thread may call this."""
+        if self._libraries is not None:
+            self._libraries.follow()
+
+    def capture_thread(self) -> None:
+        """Let later threads and calls start with the settings of the present thread."""
+        self._of_threads = ThreadSettings()
+
+    def prepare_thread(self) -> None:
+        """Give a new thread the captured settings."""
+        if self._of_threads is not None:
+            self._of_threads.apply()
+        nesting.set_thread_home(self._local_home)
+
+    def new_context(self) -> contextvars.Context:
+        """Return the `separate_context` of the captured thread; without one, of the present thread."""
+        return separate_context(None if self._of_threads is None else self._of_threads.context)

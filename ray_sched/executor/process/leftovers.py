@@ -1,0 +1,30 @@
+"""Removes what functions have left in an executor's process, while it has no call."""
+
+from __future__ import annotations
+
+import ctypes
+import multiprocessing
+import subprocess
+from typing import Final
+
+IDLE_S: Final = 2.0
+"""An executor returns free memory after this time without work."""
+
+
+def release_memory() -> None:
+    """Return the gaps in glibc's heaps to the kernel, which glibc never does by itself.
+
+    The thresholds of mallopt(3) stay as they are. Raising them would save page faults, but only a thread
+    itself can shorten its heap, and a function's own threads never would.
+    """
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(0)
+
+
+def reap_children() -> None:
+    """Remove the zombies that Python would remove only at the start of the next process.
+
+    `os.wait` would also take the exit status of a process for which a later call waits.
+    """
+    multiprocessing.active_children()
+    getattr(subprocess, "_cleanup", lambda: None)()  # it polls each `Popen` that was dropped

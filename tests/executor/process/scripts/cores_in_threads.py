@@ -1,0 +1,67 @@
+"""Switches programs and cores as an executor does, from several threads. The argument is OpenMP's file."""
+
+import ctypes
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+from ray_sched.code.surroundings import ProcessSurroundings
+from ray_sched.executor.process.call_settings import CallCores, CallSettings
+from ray_sched.executor.process.process_settings import ProgramSettings
+
+os.environ["OMP_NUM_THREADS"] = "1"
+settings = CallSettings(owns_process=True)
+first, second = [ProgramSettings(ProcessSurroundings()) for _ in range(2)]
+other_thread = ThreadPoolExecutor(1)
+
+
+def counts():
+    from threadpoolctl import threadpool_info
+
+    settings.enter_thread()
+    return {each["num_threads"] for each in threadpool_info()} | {int(os.environ["OMP_NUM_THREADS"])}
+
+
+def with_own_limit():
+    from threadpoolctl import threadpool_info, threadpool_limits
+
+    with threadpool_limits(2):
+        return {each["num_threads"] for each in threadpool_info()}
+
+
+def loaded_during_a_call_with_a_size():
+    settings.use_cores(CallCores(2))
+    settings.switch_program(lambda: first)
+    import numpy  # noqa: F401
+
+    ctypes.CDLL(sys.argv[1])
+    assert counts() == {2}
+    settings.use_cores(None)
+    assert counts() == other_thread.submit(counts).result() == {1}
+    assert other_thread.submit(with_own_limit).result() == {2}
+
+
+def nested_in_a_functions_own_limit():
+    from threadpoolctl import threadpool_limits
+
+    with threadpool_limits(1):
+        other_thread.submit(settings.use_cores, CallCores(2)).result()
+        assert other_thread.submit(counts).result() == {2}
+        other_thread.submit(settings.use_cores, None).result()
+        assert counts() == {1}
+
+
+def set_by_one_program():
+    from threadpoolctl import threadpool_limits
+
+    threadpool_limits(2)
+    os.environ["OMP_NUM_THREADS"] = "2"
+    other_thread.submit(settings.switch_program, lambda: second).result()
+    assert other_thread.submit(counts).result() == counts() == {1}
+    settings.switch_program(lambda: first)
+    assert counts() == {2}
+
+
+loaded_during_a_call_with_a_size()
+nested_in_a_functions_own_limit()
+set_by_one_program()
