@@ -57,7 +57,7 @@ class FreeMemory(NamedTuple):
     """The control group that has this limit; None for the machine."""
 
 
-class Limit(NamedTuple):
+class MemoryLimit(NamedTuple):
     """A memory limit of a control group."""
 
     total: int
@@ -215,7 +215,7 @@ def _own_group_id() -> str:
     return f"{zlib.crc32(os.fsencode('/'.join([namespace, *_group_of('/', 'self')]))):08x}"
 
 
-def _limits(root: str) -> Iterator[Limit]:
+def _limits(root: str) -> Iterator[MemoryLimit]:
     """Yield each memory limit of this process."""
     try:
         is_first_version, group = _membership(root, "self")
@@ -234,10 +234,10 @@ def _limits(root: str) -> Iterator[Limit]:
             with suppress(OSError, KeyError):
                 totals.append(_table(f"{folder}/memory.stat")["hierarchical_memory_limit"])
         if (total := min(totals, default=NO_LIMIT)) < NO_LIMIT:
-            yield Limit(total, group[:depth], folder, is_first_version)
+            yield MemoryLimit(total, group[:depth], folder, is_first_version)
 
 
-def _used_of(limit: Limit, reclaimable_on_machine: int) -> int:
+def _used_of(limit: MemoryLimit, reclaimable_on_machine: int) -> int:
     """Return the bytes that count against a limit, without those that the kernel can free. Raises OSError.
 
     Version 1 does not say how much of a group's kernel memory is cache, such as directory entries. It is at
