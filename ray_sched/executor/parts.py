@@ -115,7 +115,7 @@ class Components(ExecutorBase):
         self.previous_end = DIED
         """The outcome of the runs that the previous process had started."""
         self.exit_hooks = ExitHooks()
-        self.reports.memory_bytes = executor.call_memory_bytes or memory_guard.spare_memory(usable_cores())
+        self.read_memory_limit()
         if owns_process:
             self.exit_hooks.install(is_app=isinstance(release, LoadedRelease))
             self.previous_end = previous_process.take_over(self._guarded_path).outcome()
@@ -194,6 +194,11 @@ class Components(ExecutorBase):
         self.settings.capture_thread()
         self.loop.prepare_again()
         self.async_calls.threads.clear()
+
+    def read_memory_limit(self) -> None:
+        """Update the memory that calls may reserve. A container's limit can change while it runs."""
+        configured = self.config.executor.call_memory_bytes
+        self.reports.memory_bytes = configured or memory_guard.spare_memory(usable_cores())
 
     def renew_files(self) -> None:
         """Make the runtime folder again if it was removed, with the files that the next process needs."""

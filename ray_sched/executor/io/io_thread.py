@@ -83,6 +83,7 @@ class IoThread:
                 if now >= next_report:
                     next_report = now + constants.status_period_s
                     parts.renew_files()
+                    parts.read_memory_limit()
                     parts.reports.period(now, parts.blobs.listed())
                     self._publish_cached_keys()
                     parts.cache.forget_prepared()

@@ -17,6 +17,7 @@ import pytest
 
 from ray_sched.executor.process import memory_guard
 from ray_sched.executor.process.memory_guard import FreeMemory, Guard
+from tests.executor.bench import Bench
 from tests.memory_limit import memory_limit
 from tests.waiting import WAIT_S
 
@@ -126,6 +127,16 @@ def test_the_present_limit_counts(tmp_path: Path, files: dict[str, str], limit: 
     for written, total in [(20 * GIB, 20), (none, 64), (8 * GIB, 8)]:
         play(tmp_path, {f"sys/fs/cgroup/{limit}": f"{written}\n"})
         assert guard.free_memory().total == memory_guard.usable_memory(str(tmp_path)) == total * GIB
+
+
+def test_calls_may_reserve_the_memory_of_a_raised_limit(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory_guard, "usable_memory", lambda: 2 * GIB)
+    bench.start(config=bench.config.replace(**{"constants.status_period_s": 0.1}))
+    assert 0 < bench.statuses()[0].memory_bytes < 2 * GIB
+    monkeypatch.setattr(memory_guard, "usable_memory", lambda: 800 * GIB)
+    bench.statuses(lambda status: status.memory_bytes > 600 * GIB)
 
 
 @pytest.mark.parametrize(
