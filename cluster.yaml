@@ -21,9 +21,9 @@ provider:
         FromPort: 4999
         ToPort: 5011
         IpRanges: [{CidrIp: 172.31.0.0/16}]
-      - IpProtocol: tcp  # key-value store: storage
+      - IpProtocol: tcp  # key-value store: storage, and large values
         FromPort: 6200
-        ToPort: 6200
+        ToPort: 6201
         IpRanges: [{CidrIp: 172.31.0.0/16}]
       - IpProtocol: tcp  # key-value store: routing
         FromPort: 6450

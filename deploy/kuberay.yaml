@@ -171,6 +171,7 @@ spec:
     - {name: pin-accept, port: 5010}
     - {name: continuation, port: 5011}
     - {name: kvs-storage, port: 6200}
+    - {name: kvs-files, port: 6201}
     - {name: kvs-routing-0, port: 6450}
     - {name: kvs-routing-1, port: 6451}
     - {name: kvs-routing-2, port: 6452}

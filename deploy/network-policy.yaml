@@ -19,7 +19,7 @@ spec:
       ports:
         - {port: 4999, endPort: 5006}    # requests and calls
         - {port: 5009}                   # the same, over one connection
-        - {port: 6200}                   # key-value store: storage
+        - {port: 6200, endPort: 6201}    # key-value store: storage, and large values
         - {port: 6450, endPort: 6453}    # key-value store: routing
         - {port: 8266}                   # HTTP, if kuberay.yaml exposes it
         - {port: 20000, endPort: 29999}  # large results of executors

@@ -91,7 +91,8 @@ def dumps(
 ) -> bytes:
     """Return an object's pickle. What cannot be pickled with its code is pickled by name.
 
-    If `buffers` is given, this empty list gets the large buffers, and the pickle omits them.
+    If `buffers` is given, this empty list gets the large buffers, and the pickle omits them. With protocol 4
+    it has gaps for them, which `stored_form.py` fills.
     Raises what pickling the object raises.
     """
     own_modules.find()
@@ -244,7 +245,8 @@ class _WithCode(Pickler):
     ) -> None:
         self.file: Any = file or io.BytesIO()
         self.keeps_files = keeps_files
-        super().__init__(self.file, protocol, on_buffer)
+        self._on_gap = on_buffer if protocol < 5 else None
+        super().__init__(self.file, protocol, None if protocol < 5 else on_buffer)
 
     def dumps(self, obj: Any) -> bytes:
         """Return an object's pickle. Raises what pickling the object raises."""
@@ -254,6 +256,8 @@ class _WithCode(Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         if type(obj).__module__ == "numpy" and type(obj) in arrays.classes():
+            if self._on_gap is not None and arrays.is_large(obj):
+                return arrays.reduce_to_gap(obj, self._on_gap)
             return arrays.reduce(obj, self.proto, self.keeps_files)
         if self.keeps_files and arrays.writes_to_file(obj):
             return arrays.reduce_view(obj)

@@ -12,6 +12,7 @@ from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.sqlite_connections import remove_store
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import reserve_space_to_open
+from ray_sched.kvs.value_files import ValueFiles
 from ray_sched.wire.curve import Keys
 
 
@@ -27,6 +28,7 @@ class KvsActor:
         self._was_restarted = actor_process.was_restarted()
         is_temporary = not config.kvs.path and actor_runtime.of(config.group_name).has_processes
         self._temporary = runtime_file(config, "kvs.scratch") if is_temporary else None
+        self._files = ValueFiles(config.address, are_only_copies=is_temporary)
         keys = Keys.of_group(config.security.curve)
         self._server = KvsServer(config.address, self._open, keys, config.user_ids)
         self._server.start()
@@ -34,11 +36,14 @@ class KvsActor:
     def _open(self) -> Store:
         max_bytes = self._config.kvs.max_bytes
         if self._temporary is None:
-            self._store = Store(self._config.kvs.path, max_bytes=max_bytes)
+            self._files.clear()
+            files = self._files if self._config.kvs.path else None
+            self._store = Store(self._config.kvs.path, max_bytes=max_bytes, files=files)
         else:
             if not self._was_restarted:
                 remove_store(self._temporary)
-            self._store = Store(str(self._temporary), scratch=True, max_bytes=max_bytes)
+                self._files.clear()
+            self._store = Store(str(self._temporary), scratch=True, max_bytes=max_bytes, files=self._files)
         return self._store
 
     def ready(self) -> dict[str, Any]:
@@ -57,6 +62,7 @@ class KvsActor:
         """Stop the server, and close the store. This may be called again."""
         self._server.stop()
         self._store.close()
+        self._files.clear()
         if self._temporary is not None:
             remove_store(self._temporary)
         elif self._store.path:

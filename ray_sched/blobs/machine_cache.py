@@ -71,22 +71,32 @@ class MachineCache:
         files = shared_files.files_in(self._folder)
         return sorted(unquote(file.name) for file in files if not file.name.startswith("."))
 
-    def add(self, name: str, parts: Sequence[memoryview], note: int) -> bool:
-        """Cache a file with these parts. Return False if it does not fit.
-
-        `note` is a number that is stored in the file's header (`shared_files.HEAD`).
-        """
-        if not self.can_hold(name, shared_files.size_of(parts)) or not self._create_folder():
-            return False
-        path = self.path_of(name)
-        try:
-            with shared_files.new_file(path) as (file, _):
-                shared_files.write_parts(file, parts, note)
-        except OSError:
-            return False
+    def add(self, name: str, write: Callable[[int], None]) -> shared_files.Content:
+        """Cache a file that `write` fills, and return its content. Raises OSError."""
+        if not self._create_folder():
+            raise FileNotFoundError(name)
+        with shared_files.new_file(path := self.path_of(name)) as (file, _):
+            write(file)
+            # Others may replace or evict the file as soon as it has its name.
+            content = shared_files.Content(f"/proc/self/fd/{file}")
+        content.path = path
         mark_used(path)
         self.make_space()
-        return os.path.exists(path)
+        return content
+
+    def link(self, name: str, source: str) -> None:
+        """Cache a file that is in shared memory already. Raises OSError."""
+        if not self._create_folder():
+            raise FileNotFoundError(name)
+        with contextlib.suppress(FileNotFoundError):
+            shared_files.make_spare(self.path_of(name))  # for the writer of the next version
+        shared_files.link_path(source, draft := f"{self._folder}/.{shared_files.new_name()}")
+        try:
+            os.rename(draft, self.path_of(name))
+        finally:
+            Path(draft).unlink(missing_ok=True)  # it stays if both names have one file
+        mark_used(self.path_of(name))
+        self.make_space()
 
     @contextlib.contextmanager
     def fetching(self, name: str) -> Iterator[None]:

@@ -1,4 +1,4 @@
-"""Opens all large values: results, arguments, and the variables of functions.
+"""Opens all large values: results, arguments, stored values, and the variables of functions.
 
 A reader looks on its own machine, then asks the machines or the program that have the value, and then the
 store. An executor leaves a copy for the next reader, also for those on other machines (`copies.py`). Without
@@ -25,6 +25,7 @@ from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.transfers import Fetcher, RedirectError
 from ray_sched.errors import LatticeMismatchError
+from ray_sched.serialization.values import stored_parts
 from ray_sched.wire import cloudburst_pb2 as cb
 
 Store = Callable[[str], bytes | None]
@@ -45,6 +46,8 @@ class Kind(enum.Enum):
     ARGUMENT = enum.auto()
     VARIABLE = enum.auto()
     """A large variable of a function. The store has its raw bytes, without a `shared_files` header."""
+    STORED = enum.auto()
+    """One version of a store key's value. Its file has the `stored_parts`, and the version as its note."""
 
 
 class Ref(NamedTuple):
@@ -55,9 +58,12 @@ class Ref(NamedTuple):
     origins: Sequence[str] = ()
     key: str = ""
     size: int = 0
-    """The size in bytes. It is known only for results."""
+    """The size in bytes. It is known only for results and stored values."""
     result_key: str = ""
     digest: bytes = b""
+    version: int = 0
+    path: str = ""
+    """Where a stored value is on the store's machine."""
 
     @classmethod
     def of_result(cls, blob: cb.BlobRef) -> Ref:
@@ -140,6 +146,9 @@ class Reader:
         if ref.kind is Kind.ARGUMENT:
             with contextlib.suppress(OSError):
                 return shared_files.content_of(ref.name)
+        if ref.path:
+            with contextlib.suppress(OSError):
+                return Content(ref.path)
         for folder in self._folders() if ref.kind is Kind.RESULT else ():
             with contextlib.suppress(OSError):
                 return folder.content_of(ref.name)
@@ -194,6 +203,8 @@ class Reader:
 
 def _stored(ref: Ref, store: Store) -> Content:
     if ref.key and (stored := store(ref.key)) is not None:
+        if ref.kind is Kind.STORED:
+            return Content.of_parts(stored_parts(stored), ref.version)
         is_bare = ref.kind is Kind.VARIABLE
         return Content.of_parts([memoryview(stored)]) if is_bare else Content(bytearray(stored))
     if (value := at_result_key(ref, store)) is None:

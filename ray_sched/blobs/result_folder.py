@@ -105,8 +105,7 @@ class ResultFolder:
         if self._make_space(size):
             try:
                 with shared_files.new_file(path, reuses=shared_files.spares_for(size)) as (file, _):
-                    if os.fstat(file).st_size > shared_files.MAX_OVERSIZE * size:  # it was a spare file
-                        os.ftruncate(file, size)
+                    shared_files.trim(file, size)
                     write(file)
                 return
             except OSError as error:

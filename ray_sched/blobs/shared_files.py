@@ -196,18 +196,32 @@ def new_file(path: str = "", *, reuses: Iterable[str] = ()) -> Iterator[tuple[in
         raise
 
 
+def trim(file: int, size: int) -> None:
+    """Shorten a former spare file that is far larger than its new content."""
+    if os.fstat(file).st_size > MAX_OVERSIZE * size:
+        os.ftruncate(file, size)
+
+
 def write_parts(file: int, parts: Sequence[memoryview], note: int = 0) -> None:
-    sizes = [part.nbytes for part in parts]
+    write_pieces(file, [[part] for part in parts], note)
+
+
+def write_pieces(file: int, parts: Sequence[Sequence[memoryview]], note: int = 0) -> None:
+    """Write parts that each consist of several pieces."""
+    sizes = [sum(piece.nbytes for piece in part) for part in parts]
     starts = _starts(sizes)
     memory = _writable_memory(file, starts[-1] + sizes[-1])
     os.pwrite(file, _head(sizes, note), 0)
     for part, start in zip(parts, starts, strict=True):
-        if memory is None:
-            write_at(file, part, start)
-        elif part.nbytes < WRITABLE_BYTES:
-            memory[start : start + part.nbytes] = part
-        else:
-            _copy(part, memory, start)
+        at = start
+        for piece in part:
+            if memory is None:
+                write_at(file, piece, at)
+            elif piece.nbytes < WRITABLE_BYTES:
+                memory[at : at + piece.nbytes] = piece
+            else:
+                _copy(piece, memory, at)
+            at += piece.nbytes
 
 
 def write_at(file: int, content: memoryview, start: int) -> None:
@@ -377,10 +391,10 @@ class Content:
         """All bytes of the object. The file may be longer, if it was a spare file."""
 
     @classmethod
-    def of_parts(cls, parts: list[memoryview]) -> Content:
+    def of_parts(cls, parts: list[memoryview], note: int = 0) -> Content:
         """Wrap parts without copying them. The result's `whole` supports only `len`, slices and `bytes`."""
         content = cls.__new__(cls)
-        content.note, content.parts, content.whole = 0, parts, _Joined(parts)
+        content.note, content.parts, content.whole = note, parts, _Joined(parts)
         content.path = ""
         return content
 
@@ -454,10 +468,13 @@ def take_offer(key: str, path: str) -> bool:
     return False
 
 
-def digest(content: bytes | memoryview) -> str:
+def digest(*pieces: bytes | memoryview) -> str:
     """Return the BLAKE3 hash of a large content. SHA-256 would take longer than sending the content."""
     # The threads end with the call. The pool of `blake3.AUTO` would stay, and not survive a fork.
-    return blake3(content, max_threads=2 if len(content) >= WRITABLE_BYTES else 1).hexdigest(16)
+    hasher = blake3(max_threads=2 if max(map(len, pieces)) >= WRITABLE_BYTES else 1)
+    for piece in pieces:
+        hasher.update(piece)
+    return hasher.hexdigest(16)
 
 
 def size(name: str) -> int:
@@ -467,10 +484,15 @@ def size(name: str) -> int:
 
 def link(name: str, path: str) -> None:
     """Give a file a second name, which `make_spare` removes. Raises OSError."""
-    os.link(_path(name), path)
-    if not os.path.exists(_path(name)):  # `remove` may have missed the link, and made it a spare file
+    link_path(_path(name), path)
+
+
+def link_path(source: str, path: str) -> None:
+    """Do as `link` does, for a file in any folder of shared memory."""
+    os.link(source, path)
+    if not os.path.exists(source):  # `remove` may have missed the link, and made it a spare file
         os.unlink(path)
-        raise FileNotFoundError(name)
+        raise FileNotFoundError(source)
 
 
 def remove(name: str) -> None:

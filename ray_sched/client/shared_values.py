@@ -17,7 +17,7 @@ import itertools
 import os
 import pickle
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
@@ -34,9 +34,11 @@ from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.errors import KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
+from ray_sched.kvs.objects import put_pieces
 from ray_sched.pickling import global_opcode, note_code
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import shared_value_gone
+from ray_sched.serialization.values import stored_parts
 
 T = TypeVar("T")
 RENEW_S: Final = 3600.0
@@ -108,9 +110,11 @@ class SharedValues:
         self._pid = os.getpid()
         _of_clients[id(self)] = self
 
-    def add(self, value: bytes, *, copy: bool = True) -> Shared[Any]:
-        """Upload a serialized `Value`. Raises KvsError."""
-        key = self._upload(value, digest(value) if copy else NO_COPY + digest(value))
+    def add(self, value: bytes | Sequence[memoryview], *, copy: bool = True) -> Shared[Any]:
+        """Upload bytes, or a value from `pieces_for_all`. Raises KvsError."""
+        pieces = stored_parts(value) if isinstance(value, bytes) else value
+        key = self._new_key(digest(*pieces) if copy else NO_COPY + digest(*pieces))
+        put_pieces(self._kvs, key, pieces, EXPIRES_S)
         self._since[key] = next(Future.numbers)
         for each in _in_process():
             each._needs.add(key)
@@ -122,7 +126,8 @@ class SharedValues:
         """Return the store key of a file. Upload it unless its content is there. Raises KvsError, OSError."""
         with self._uploading:
             if (shared := self._files.get(file.hash)) is None:
-                key = self._upload(bytes(file.content().whole), file.hash)
+                key = self._new_key(file.hash)
+                self._kvs.put_expiring(key, bytes(file.content().whole), EXPIRES_S)
                 shared = self._files[file.hash] = Shared(key)
                 self._file_keys.add(key)
                 when_unused(shared, partial(self._remove_file, key))
@@ -133,14 +138,12 @@ class SharedValues:
         """Upload the files again for further calls, because the store may have lost them."""
         self._files = WeakValueDictionary()
 
-    def _upload(self, content: bytes, ending: str) -> str:
+    def _new_key(self, ending: str) -> str:
         number = next(self._numbers)
         if not number:
             at_exit(self.close)
             self._connection.call_later(RENEW_S, self._renew)
-        key = f"{SHARED_VALUES}{self._program}/{number}/{ending}"
-        self._kvs.put_expiring(key, content, EXPIRES_S)
-        return key
+        return f"{SHARED_VALUES}{self._program}/{number}/{ending}"
 
     def _remove_file(self, key: str) -> None:
         self._file_keys.discard(key)

@@ -14,12 +14,14 @@ from ray_sched.code.definitions import in_value
 from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import InvalidArgumentError, KeyMissingError, OtherPythonError
+from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.fallback_error import is_fallback_error
-from ray_sched.kvs.objects import object_in
+from ray_sched.kvs.objects import object_in, put_pieces
+from ray_sched.kvs.value_files import FILE_BYTES
 from ray_sched.pickling import met_code
 from ray_sched.runtime import program_warnings
 from ray_sched.runtime.placeholders import using
-from ray_sched.serialization.values import dumps_for_all
+from ray_sched.serialization.values import from_stored_parts, pieces_for_all
 from ray_sched.wire.codec import check_name
 
 T = TypeVar("T")
@@ -84,7 +86,11 @@ class StoredValues(Session):
             BadMessageError: The value cannot be deserialized.
             KvsError: The store rejected the request.
         """
-        lattice = self._kvs.get(check_name("a store key", key))
+        lattice = self._kvs.get_changed({check_name("a store key", key): 0}, FILE_BYTES)[key]
+        if isinstance(lattice, LeftOut):
+            if (content := self.calls.large_results.open_stored(key, lattice)) is not None:
+                return from_stored_parts(content.parts)
+            lattice = self._kvs.get(key)
         if lattice is not None and not is_fallback_error(lattice):
             return object_in(lattice)
         try:
@@ -105,7 +111,7 @@ class StoredValues(Session):
             KvsError: The store rejected the request.
         """
         check_name("a store key", key)
-        self._kvs.put_bytes(key, _pickled(value, f"the value for the store key {key!r}"))
+        put_pieces(self._kvs, key, _pickled(value, f"the value for the store key {key!r}"))
 
     def delete(self, key: str) -> None:
         """Delete a value, counter, set or dictionary. With an external Anna, only values from `put`.
@@ -154,9 +160,9 @@ class StoredValues(Session):
         return SharedDict(self.state, key)
 
 
-def _pickled(value: Any, what: str) -> bytes:
+def _pickled(value: Any, what: str) -> list[memoryview]:
     try:
-        return dumps_for_all(value)
+        return pieces_for_all(value)
     except OtherPythonError:
         raise
     except Exception as error:

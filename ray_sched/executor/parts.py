@@ -125,7 +125,15 @@ class Components(ExecutorBase):
         self.cloudburst_answers = CloudburstAnswers(self, self.reports, self.unfinished)
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s
         self._changes = ChangeCounters(config.kvs_host)
-        self.cache = ValueCache(self.kvs, self.blobs.cache, max_age_s, self._changes, self.load.cache)
+        self.cache = ValueCache(
+            self.kvs,
+            self.blobs.cache,
+            max_age_s,
+            self._changes,
+            self.load.cache,
+            self.blobs.fetcher,
+            self.blobs.offer,
+        )
         self.objects = LoadedObjects(
             self.cache, executor.object_cache_bytes, lambda: self.programs and self.programs.current
         )

@@ -25,7 +25,7 @@ from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, Po
 from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.exchange import Effect, Exchange, LeftOut, Operation, Reconnect, Results, SendRequest
 from ray_sched.kvs.lattices import LWW, Lattice, Priority, type_name
-from ray_sched.kvs.tasks import OnDone, Steps, Task, Tasks, read, write, write_large
+from ray_sched.kvs.tasks import OnDone, Steps, Task, Tasks, read, write, write_file, write_large
 from ray_sched.kvs.timestamps import Timestamps
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.observe.logs import RateLimitedWarnings
@@ -174,6 +174,11 @@ class KvsClient:
             breaker=breaker,
         )
 
+    @property
+    def host(self) -> str:
+        """The present address of the store's routing tier."""
+        return self._routing_host
+
     def get(self, key: str) -> Lattice | None:
         """Return the key's lattice; None if the key does not exist.
 
@@ -243,6 +248,11 @@ class KvsClient:
     def put_expiring(self, key: str, value: bytes, ttl_s: int) -> None:
         """Write a last-writer-wins key, which the embedded store removes after `ttl_s` seconds."""
         self._wait(self.put_future(key, self.last_write(key, value), ttl_s, replaces=True))
+
+    def put_file(self, key: str, name: str, ttl_s: int) -> None:
+        """Write as `put_expiring` does, from a file of `shared_files`. Raises FileNotFoundError, too."""
+        timestamp = self.last_write(key, b"").timestamp
+        self._wait(self._submit(write_file(self._exchange, key, timestamp, name, ttl_s)))
 
     def get_future(self, key: str, wait_s: float = 0.0) -> Future[Lattice | None]:
         """Return a future of the key's lattice.

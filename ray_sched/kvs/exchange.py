@@ -54,6 +54,9 @@ class LeftOut(NamedTuple):
 
     version: int
     size: int
+    file: str = ""
+    """The name of a large value's file, and the server to ask for it: see `value_files.py`."""
+    origin: str = ""
 
 
 class SendRequest(NamedTuple):
@@ -424,7 +427,7 @@ class Exchange:
         operation.results[key] = None
         if error == anna.NO_ERROR:
             if operation.type == anna.GET and result.without_value:
-                operation.left_out[key] = LeftOut(result.version, result.size)
+                operation.left_out[key] = LeftOut(result.version, result.size, result.file, result.origin)
             elif operation.type == anna.GET and (result.transfer or sent.transfer):
                 operation.offers[key] = result
             elif operation.type == anna.GET:

@@ -1,4 +1,4 @@
-"""The bytes of the store's large values, which are only in its file.
+"""The bytes of the store's large values, which are in its file or in shared memory (`value_files.py`).
 
 Each large value has a number, which no other value gets while the store is open. A value that no key has any
 more is *unused*. It is deleted later, a few parts at a time, so that no request waits long.
@@ -11,8 +11,10 @@ from collections import Counter, deque
 from functools import partial
 from typing import Final
 
+from ray_sched.blobs.shared_files import Content
 from ray_sched.kvs.store_file import Batch, StoreFile
-from ray_sched.kvs.value_parts import NoTransferError, StoredParts, split
+from ray_sched.kvs.value_files import ValueFiles
+from ray_sched.kvs.value_parts import NoTransferError, StoredParts, new_version, split, split_file
 
 OVERHEAD_BYTES: Final = 500
 """Bytes that a large value takes in memory."""
@@ -26,7 +28,10 @@ class LargeValues:
     Without a `file`, the parts stay in memory. With `counts_bytes`, they count against the store's limit.
     """
 
-    def __init__(self, file: StoreFile | None, *, counts_bytes: bool) -> None:
+    def __init__(self, file: StoreFile | None, files: ValueFiles | None, *, counts_bytes: bool) -> None:
+        self.files = files
+        self._linked: dict[int, list[memoryview]] = {}
+        """The parts of the values that are only in shared memory."""
         self._counts_bytes = counts_bytes
         self.unwritten: dict[int, dict[int, bytes]] = {}
         """The parts that the file does not have, by the numbers of value and part."""
@@ -43,11 +48,23 @@ class LargeValues:
     def load(self) -> dict[int, StoredParts]:
         """Return the file's values by number, without reading their bytes."""
         sizes = {} if self._file is None else self._file.large_sizes()
-        self._numbers = itertools.count(max(sizes, default=0) + 1)
-        return {number: self.describe(number, parts, size) for number, (parts, size) in sizes.items()}
+        values = {number: self.describe(number, parts, size) for number, (parts, size) in sizes.items()}
+        if self.files is not None:
+            self.files.load()
+            values |= {
+                number: self._describe_file(number, each) for number, each in self.files.contents.items()
+            }
+        self._numbers = itertools.count(max(values, default=0) + 1)
+        return values
 
     def describe(self, number: int, parts: int, size: int) -> StoredParts:
-        return StoredParts(number, parts, size, self.counted(size), partial(self._read, number))
+        return StoredParts(
+            number, parts, size, self.counted(size), partial(self._read, number), new_version()
+        )
+
+    def _describe_file(self, number: int, content: Content) -> StoredParts:
+        parts = self._linked[number] = split_file(content)
+        return self.describe(number, len(parts), sum(map(len, parts)))._replace(version=content.note)
 
     def counted(self, size: int) -> int:
         """Return how much a value of this size counts against the store's limit."""
@@ -68,6 +85,20 @@ class LargeValues:
         self.unwritten[number] = dict(enumerate(split(content)))
         return self.describe(number, len(self.unwritten[number]), len(content))
 
+    def link(self, name: str) -> StoredParts | None:
+        """Take a writer's file as a value, which stays until `discard`. None: the parts must be sent."""
+        if self.files is None or not self.files.are_only_copies:
+            return None
+        content = self.files.add(number := self.new_number(), name)
+        return None if content is None else self._describe_file(number, content)
+
+    def with_file(self, stored: StoredParts, name: str) -> StoredParts:
+        """Keep the writer's file of a value whose parts were sent, if there is space."""
+        if self.files is None or self.files.are_only_copies:
+            return stored
+        content = self.files.add(stored.number, name)
+        return stored if content is None else stored._replace(version=content.note)
+
     def end_batch(self) -> None:
         """Free the memory of the parts that the batch has committed, or has failed to commit."""
         if self._file is not None:
@@ -76,6 +107,8 @@ class LargeValues:
     # --- reading ---
 
     def _read(self, number: int, part: int) -> bytes:
+        if number in self._linked:
+            return bytes(self._linked[number][part])
         content = self.unwritten.get(number, {}).get(part)
         if content is None:
             content = self.unsaved.get(number, {}).get(part)
@@ -118,6 +151,9 @@ class LargeValues:
         for number in itertools.islice(self._unused, SWEPT_PARTS):
             self.unwritten.pop(number, None)
             self.unsaved.pop(number, None)
+            self._linked.pop(number, None)
+            if self.files is not None:
+                self.files.remove(number)
             if self._file is not None:
                 swept += [(number, part) for part in self._file.parts_of(number, SWEPT_PARTS - len(swept))]
             if len(swept) == SWEPT_PARTS:  # this value may have further parts

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+import os
+from collections.abc import Iterable, Sequence
 from typing import Any
 
+from ray_sched.blobs import shared_files
+from ray_sched.blobs.reader import Kind, Opened, Reader, Ref
 from ray_sched.errors import BadMessageError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.lattices import (
     LWW,
     Lattice,
@@ -15,7 +21,54 @@ from ray_sched.kvs.lattices import (
     SetLattice,
     SingleCausal,
 )
+from ray_sched.kvs.value_files import FILE_BYTES, folder_of
+from ray_sched.kvs.value_parts import new_version
 from ray_sched.serialization.values import dumps, dumps_as_cloudburst, loads
+
+
+def put_pieces(kvs: KvsClient, key: str, pieces: Sequence[memoryview], ttl_s: int = 0) -> None:
+    """Write a value from `pieces_for_all`, through a file if it is large. Raises as `KvsClient.put` does."""
+    name = _new_file(pieces) if sum(map(len, pieces)) >= FILE_BYTES and _is_near(kvs) else ""
+    if not name:
+        kvs.put_expiring(key, b"".join(pieces), ttl_s)
+        return
+    try:
+        kvs.put_file(key, name, ttl_s)
+    finally:
+        shared_files.remove(name)
+
+
+def _is_near(kvs: KvsClient) -> bool:
+    return os.path.isdir(folder_of(kvs.host))
+
+
+def _new_file(pieces: Sequence[memoryview]) -> str:
+    """Write the file of a stored value, and return its name; "" if shared memory is full."""
+    size = shared_files.size_of(pieces)
+    with contextlib.suppress(OSError):
+        with shared_files.new_file(reuses=shared_files.spares_for(size)) as (file, name):
+            shared_files.trim(file, size)
+            shared_files.write_pieces(file, [pieces[:1], pieces[1:]], new_version())
+        return name
+    return ""
+
+
+def open_left_out(
+    kvs: KvsClient, key: str, value: LeftOut, reader: Reader, *, may_connect: bool = True
+) -> Opened:
+    """Open the version of a value that the store has named, from the nearest place.
+
+    Raises NowhereError if that version is gone, and as `KvsClient.get` does.
+    """
+
+    def from_store(key: str) -> bytes | None:
+        lattice = kvs.get(key)
+        return lattice.value if isinstance(lattice, LWW) and lattice.version == value.version else None
+
+    origins = [value.origin] if value.origin and may_connect else []
+    path = f"{folder_of(kvs.host)}/{os.path.basename(value.file)}" if value.file and _is_near(kvs) else ""
+    ref = Ref(Kind.STORED, value.file, origins, key, value.size, version=value.version, path=path)
+    return reader.find_or_fetch(ref, from_store)
 
 
 def object_in(lattice: Lattice) -> Any:

@@ -22,6 +22,8 @@ from typing import Final, TypeVar
 import zmq
 from google.protobuf.message import Message
 
+from ray_sched.blobs.shared_files import remove_spare
+from ray_sched.blobs.transfers import BlobServer
 from ray_sched.core.executors.cached_keys import CACHED_KEYS
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.cache_updates import CacheUpdates
@@ -31,6 +33,7 @@ from ray_sched.kvs.store import Store, StoreFullError
 from ray_sched.kvs.store_file import DiskFullError
 from ray_sched.kvs.transfers import Downloads, Uploads
 from ray_sched.kvs.unsaved_code import writes_only_code
+from ray_sched.kvs.value_files import name_of
 from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW, NoTransferError, split
 from ray_sched.kvs.waiting_reads import WaitingReads
 from ray_sched.observe.logs import RateLimitedWarnings
@@ -38,7 +41,15 @@ from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.ports import FROM_ALL, KVS_ROUTING, KVS_ROUTING_THREADS, KVS_STORAGE, tcp
+from ray_sched.wire.ports import (
+    FROM_ALL,
+    KVS_FILES,
+    KVS_ROUTING,
+    KVS_ROUTING_THREADS,
+    KVS_STORAGE,
+    endpoint,
+    tcp,
+)
 from ray_sched.wire.readiness import Readiness, Waker
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import Channels, bind_pull, new_context, raise_socket_limit, receive_batch
@@ -72,7 +83,7 @@ COUNTED: Final = (
 
 
 class KvsServer:
-    """Serves a store on ports 6450 to 6453 (routing tier) and 6200 (storage server) of one address.
+    """Serves a store on ports 6450 to 6453 (routing tier), 6200 (storage server) and 6201 (files).
 
     `store` may be a function that opens the store. It is called once the ports are bound, so that the
     process that has the ports also has the file. The caller closes the store.
@@ -94,6 +105,7 @@ class KvsServer:
         self._own_addresses = [tcp(ip, KVS_STORAGE)]
         self._clients: Channels
         self._wake: Waker
+        self._file_server: BlobServer | None = None
         self._stopping = False
         self._thread: threading.Thread | None = None
 
@@ -118,6 +130,11 @@ class KvsServer:
             to_caches = Channels(context, connections, host_names=False, only_connected=True)
             self._caches = CacheUpdates(self._store, to_caches)
             self._store.on_change = self._on_change
+            if (files := self._store.large.files) is not None:
+                ip, port = endpoint(self.ip, KVS_FILES)
+                self._file_server = BlobServer(
+                    ip, self._keys, files.content_of, on_idle=remove_spare, port=port, users=self._users
+                )
         except BaseException:
             self._authenticator.close()
             context.destroy(0)
@@ -184,6 +201,8 @@ class KvsServer:
                     readiness.check_all()
         finally:
             readiness.close()
+            if self._file_server is not None:
+                self._file_server.close()
             self._changes.close()
             self._caches.close()
             self._clients.close()
@@ -327,6 +346,9 @@ class KvsServer:
         if isinstance(lattice, LWW) and _is_unwanted(lattice, pair):
             answer.without_value = True
             answer.version, answer.size = lattice.version, lattice.size
+            if isinstance(lattice, LargeLWW) and self._file_server is not None:
+                answer.file = name_of(lattice.stored.number, lattice.version)
+                answer.origin = self._file_server.origin
             return
         if isinstance(lattice, LargeLWW):  # it is read from the file only if it is sent
             answer.version = lattice.version if reads_parts else 0  # Cloudburst clients get Anna's bytes
@@ -375,7 +397,7 @@ class KvsServer:
                 self._uploads.add(pair.transfer, pair.key, pair.part, pair.payload)
             elif not self._uploads.is_finished(pair.transfer):
                 lattice = self._uploads.finish(
-                    pair.transfer, pair.key, pair.parts, pair.lattice_type, pair.payload
+                    pair.transfer, pair.key, pair.parts, pair.lattice_type, pair.payload, pair.file
                 )
                 self._store_lattice(pair, lattice)
                 self._uploads.remember(pair.transfer)

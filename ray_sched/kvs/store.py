@@ -26,6 +26,7 @@ from ray_sched.kvs.lattices import LWW, Lattice, type_name
 from ray_sched.kvs.store_file import Batch, DiskFullError, StoreFile
 from ray_sched.kvs.timestamps import steady_time
 from ray_sched.kvs.unsaved_code import UnsavedCode
+from ray_sched.kvs.value_files import ValueFiles
 from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW
 from ray_sched.kvs.value_rows import RowChange, Single, StoredValue, empty_value
 from ray_sched.wire import anna_pb2 as anna
@@ -99,6 +100,7 @@ class Store:
         lock_timeout_s: float = 5.0,
         max_bytes: int = 2**63,
         clock: Callable[[], float] | None = None,
+        files: ValueFiles | None = None,
     ) -> None:
         self.path = os.path.abspath(os.path.expanduser(path)) if path else ""
         self.bytes = 0
@@ -122,7 +124,7 @@ class Store:
         self._undo: list[Callable[[], object]] = []
         """How to undo the writes of the batch in memory."""
         self._file = StoreFile(self.path, lock_timeout_s, scratch=scratch) if self.path else None
-        self.large = LargeValues(self._file, counts_bytes=scratch or not self.path)
+        self.large = LargeValues(self._file, files, counts_bytes=scratch or not self.path)
         self.unsaved = UnsavedCode(self.large, max_bytes * MAX_UNSAVED)
         if self._file is not None:
             try:
@@ -132,7 +134,7 @@ class Store:
                 raise
 
     def _load(self, file: StoreFile) -> None:
-        unused = self.large.load()
+        unused, lost = self.large.load(), []
         for key, row, lattice, number in file.rows():
             value = self._values.get(key)
             if value is None:
@@ -144,6 +146,7 @@ class Store:
             else:
                 logger.warning("%s is corrupt: the value of the key %r is missing.", self.path, key[:100])
                 value.load(row, lattice)
+                lost.append(key)
             if _needs_parts(lattice):
                 self._unmoved.append(key)
         for number in unused:
@@ -155,6 +158,9 @@ class Store:
             if share := self._share_of(key):
                 share.set(key, self._limited_bytes(key))
         file.accept()
+        if self.large.files is not None and self.large.files.are_only_copies:
+            for key in lost:  # shared memory was emptied
+                self.remove(key)
         logger.info("The store in %s holds %d keys.", self.path, len(self._values))
 
     def __len__(self) -> int:

@@ -14,10 +14,11 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from ray_sched.blobs import shared_files
 from ray_sched.errors import KvsError, RaySchedError
 from ray_sched.kvs.exchange import Exchange, Operation, Results
 from ray_sched.kvs.lattices import LWW, Lattice
-from ray_sched.kvs.value_parts import NoTransferError, join
+from ray_sched.kvs.value_parts import NoTransferError, join, split_file
 
 T = TypeVar("T")
 Steps = Generator[Operation | Iterator[Operation], None, T]
@@ -81,6 +82,27 @@ def write_large(
                 for number, start in enumerate(starts)
             )
             yield Operation.end_put(key, id, len(starts), lattice, ttl_s, replaces=replaces, unless=unless)
+            return
+        except NoTransferError:
+            pass
+    raise KvsError(INTERRUPTED.format(repr(key)))
+
+
+def write_file(exchange: Exchange, key: str, timestamp: int, name: str, ttl_s: int) -> Steps[None]:
+    """Write a last-writer-wins value that is in a file of shared memory: see `value_files.py`."""
+    parts = split_file(shared_files.content_of(name))
+    yield Operation.locate(key)
+    if not exchange.part_bytes:  # an Anna has the address of a killed store
+        yield Operation.put({key: LWW(timestamp, b"".join(parts))}, ttl_s, replaces=True)
+        return
+    for beginning in range(MAX_BEGINNINGS + 1):
+        id = os.urandom(16).hex()
+        ending = Operation.end_put(key, id, len(parts), LWW(timestamp, b""), ttl_s, replaces=True)
+        ending.tuples[key].file = name
+        try:
+            if beginning:  # the file is not enough for this store
+                yield (Operation.put_part(key, id, number, bytes(part)) for number, part in enumerate(parts))
+            yield ending
             return
         except NoTransferError:
             pass

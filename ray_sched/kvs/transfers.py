@@ -82,14 +82,21 @@ class Uploads:
     def is_finished(self, id: str) -> bool:
         return id in self._finished
 
-    def finish(self, id: str, key: str, count: int, kind: int, payload: bytes) -> Lattice:
-        """Return the value, and forget the transfer. Raises KvsError, BadMessageError."""
-        upload = self._uploads.get(id)
+    def finish(self, id: str, key: str, count: int, kind: int, payload: bytes, file: str = "") -> Lattice:
+        """Return the value, and forget the transfer. `file` is the writer's file with the same bytes.
+
+        Raises KvsError, BadMessageError.
+        """
+        upload, large = self._uploads.get(id), self._store.large
+        timestamp = LWW.parse(payload).timestamp if kind == anna.LWW else 0
+        if upload is None and kind == anna.LWW and file and (linked := large.link(file)) is not None:
+            self._store.on_failure(partial(large.discard, linked.number))
+            return LargeLWW(timestamp, linked)
         if upload is None or len(upload.sizes) != count or max(upload.sizes) != count - 1:
             raise NoTransferError(f"the transfer {id[:100]!r} is not complete")
-        stored = self._store.large.describe(upload.number, count, upload.bytes)
+        stored = large.describe(upload.number, count, upload.bytes)
         if kind == anna.LWW:
-            lattice: Lattice = LargeLWW(LWW.parse(payload).timestamp, stored)
+            lattice: Lattice = LargeLWW(timestamp, large.with_file(stored, file) if file else stored)
         else:  # the store merges such a value in memory
             self._store.check_space(key, upload.bytes)
             lattice = parse_lattice(kind, b"".join(map(stored.read, range(count))))

@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from ray_sched.blobs.shared_files import Content
 from ray_sched.errors import KvsError
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
 from ray_sched.wire import anna_pb2 as anna
@@ -24,6 +25,16 @@ class NoTransferError(KvsError):
 
 def split(content: bytes) -> list[bytes]:
     return [content[start : start + PART_BYTES] for start in range(0, len(content), PART_BYTES)] or [b""]
+
+
+def split_file(content: Content) -> list[memoryview]:
+    """Return the parts of a value in shared memory, without copying them."""
+    return [each[at : at + PART_BYTES] for each in content.parts for at in range(0, len(each), PART_BYTES)]
+
+
+def new_version() -> int:
+    """Return a random `LWW.version`. A hash would have to read the whole value."""
+    return int.from_bytes(os.urandom(8), "little") | 1
 
 
 def join(answer: anna.KeyTuple, parts: Sequence[bytes]) -> Lattice:
@@ -45,19 +56,17 @@ class StoredParts(NamedTuple):
     """How much the value counts against the store's limit."""
     read: Callable[[int], bytes]
     """Returns a part. Raises KvsError, and NoTransferError if the value has been deleted."""
+    version: int
+    """The note of the value's file in shared memory. Without one it is random, and a restart changes it."""
 
 
 class LargeLWW(LWW):
-    """A last-writer-wins value whose bytes stay in the store's file. Each use of `value` reads them.
-
-    Its version is random, because a hash would have to read all parts. So a restart changes the version.
-    """
+    """A last-writer-wins value whose bytes stay in the store's file. Each use of `value` reads them."""
 
     stored: StoredParts
 
     def __init__(self, timestamp: int, stored: StoredParts) -> None:
-        version = int.from_bytes(os.urandom(8), "little") | 1
-        vars(self).update(timestamp=timestamp, stored=stored, stored_version=version)
+        vars(self).update(timestamp=timestamp, stored=stored, stored_version=stored.version)
 
     @property
     def value(self) -> bytes:  # type: ignore[override]

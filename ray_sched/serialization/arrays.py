@@ -22,6 +22,7 @@ import os
 import pickle
 import sys
 from builtins import open  # noqa: UP029 (a test with a local group may mock it)
+from collections.abc import Callable
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -33,6 +34,9 @@ LARGE_BYTES: Final = 1 << 16
 """Smaller buffers stay in the pickle, and smaller objects in the message."""
 MAP_NORESERVE: Final = getattr(mmap, "MAP_NORESERVE", 0x4000)
 """Without this flag, Linux refuses a private mapping that is larger than its memory."""
+GAP_BYTES: Final = 1 << 16
+"""Picklers write bytes of this size outside of their frames, so other opcodes can take their place."""
+GAP_MARK: Final = os.urandom(16)
 _DELETED: Final = " (deleted)"
 _CLASS_NAMES: Final = frozenset({"ndarray", "memmap", "recarray", "matrix", "MaskedArray"})
 
@@ -95,6 +99,18 @@ def reduce(array: Any, protocol: int, keeps_files: bool) -> Any:
     if not array.flags.writeable:  # only protocol 5 would keep it read-only
         return array.copy("K").__reduce_ex__(protocol)
     return NotImplemented
+
+
+def is_large(obj: Any) -> bool:
+    """Return whether an object is a large plain array, without Python objects."""
+    return is_array(obj) and obj.nbytes >= LARGE_BYTES and type(obj) is classes()[0]
+
+
+def reduce_to_gap(array: Any, on_buffer: Callable[[pickle.PickleBuffer], Any]) -> Any:
+    """Reduce a large array for protocol 4, with a *gap* in place of its bytes: see `stored_form.py`."""
+    order = "F" if array.flags.fnc else "C"
+    on_buffer(pickle.PickleBuffer(array.ravel(order).view("u1")))
+    return type(array), (array.shape, array.dtype, GAP_MARK.ljust(GAP_BYTES), 0, None, order)
 
 
 def reduce_view(obj: Any) -> Any:

@@ -44,8 +44,11 @@ class _Context(NamedTuple):
     """What has to be added to the numbers of types."""
 
 
-def read_array(body: bytes) -> Any:
-    """Return the NumPy array. Raises BadMessageError for a data frame, and if pyarrow is missing."""
+def read_array(body: bytes | memoryview) -> Any:
+    """Return the NumPy array. It uses the memory of `body` if that is writable.
+
+    Raises BadMessageError for a data frame, and if pyarrow is missing.
+    """
     try:
         import numpy as np
         import pyarrow as pa
@@ -66,7 +69,7 @@ def read_array(body: bytes) -> Any:
         arrays = []
         for _ in range(of_old_version or count):
             reader.seek(-(-reader.tell() // ALIGNMENT) * ALIGNMENT)
-            arrays.append(np.array(pa.ipc.read_tensor(reader).to_numpy()))  # a copy that can be changed
+            arrays.append(_writable(pa.ipc.read_tensor(reader).to_numpy(), np.frombuffer(body, "u1")))
         (array,) = _objects(tree, _Context(arrays, shift))
     except BadMessageError:
         raise
@@ -75,6 +78,16 @@ def read_array(body: bytes) -> Any:
             f"{len(body)} bytes are not a valid array from a Cloudburst client: {error}"
         ) from error
     return array
+
+
+def _writable(array: Any, memory: Any) -> Any:
+    """Return an array that can be changed: a view of `memory` if possible, and else a copy."""
+    import numpy as np
+
+    offset = array.ctypes.data - memory.ctypes.data
+    if memory.flags.writeable and array.flags.aligned and 0 <= offset < len(memory):
+        return np.ndarray(array.shape, array.dtype, memory, offset, array.strides)
+    return np.array(array)
 
 
 def _type_in(tree: Any, shift: int) -> str:

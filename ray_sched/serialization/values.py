@@ -14,7 +14,8 @@ import io
 import json
 import pickle
 import pickletools
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Sequence
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,12 +23,12 @@ from ray_sched import pickling
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.errors import BadMessageError, RefusedError
 from ray_sched.reference import CloudburstReference as CloudburstReference  # pickles of references need it
-from ray_sched.serialization import unpickling
+from ray_sched.serialization import stored_form, unpickling
 from ray_sched.serialization.arrow_arrays import read_array
 from ray_sched.serialization.json_arrays import is_missing, is_pandas, rows_of
 from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import cloudburst_error, delimited, parse
+from ray_sched.wire.codec import cloudburst_error, delimited, parse, varint
 
 if TYPE_CHECKING:
     from pydantic_core import SchemaSerializer
@@ -50,6 +51,9 @@ MEDIA_TYPES_OF_BYTES: Final = (ANY_BYTES, *dict.fromkeys(_MEDIA_TYPES.values()))
 _STRINGS_AND_BYTES = frozenset(
     {"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8", "SHORT_BINBYTES", "BINBYTES", "BINBYTES8"}
 )
+_BODY_TAG: Final = delimited(cb.Value.BODY_FIELD_NUMBER, b"")[:1]
+_BODY_HEAD: Final = re.compile(re.escape(_BODY_TAG) + rb"[\x80-\xff]{0,9}[\x00-\x7f]|")
+"""The tag and the length with which the body of a serialized `Value` starts; otherwise nothing."""
 _WITHOUT_EFFECT = frozenset({"PROTO", "FRAME", "MEMOIZE", "BINPUT", "LONG_BINPUT"})
 
 
@@ -181,6 +185,26 @@ def from_content(content: shared_files.Content) -> Any:
         raise _not_loaded(error) from error
 
 
+def stored_parts(value: bytes) -> list[memoryview]:
+    """Split a stored value into the two parts of its file. The second is aligned, and starts with a body."""
+    head = _BODY_HEAD.match(value)
+    assert head is not None
+    return [memoryview(value)[: head.end()], memoryview(value)[head.end() :]]
+
+
+def from_stored_parts(parts: Sequence[memoryview]) -> Any:
+    """Return the object in `stored_parts`. Its arrays use their memory. Raises as `from_value` does."""
+    head, rest = parts
+    size = sum((byte & 0x7F) << (7 * place) for place, byte in enumerate(head[1:]))
+    if head and size <= len(rest):
+        body, others = rest[:size], parse(cb.Value, bytes(rest[size:]))
+        if others == cb.Value():
+            return _unpickle(body)
+        if others == cb.Value(type=cb.NUMPY):
+            return read_array(body)
+    return loads(b"".join(parts))
+
+
 def to_json_value(obj: Any) -> cb.Value:
     """Return an object as JSON. Bytes stay bytes, and images and plots become PNG files.
 
@@ -290,9 +314,20 @@ def to_value_for_all(obj: Any) -> cb.Value:
     return value
 
 
+def pieces_for_all(obj: Any) -> list[memoryview]:
+    """Return a serialized `Value` that all programs can read, in pieces. Large arrays are not copied.
+
+    The first piece is the first of the `stored_parts`. Raises what pickling the object raises.
+    """
+    if type(obj) in (str, CloudburstReference):
+        return stored_parts(dumps(obj))
+    pieces = [memoryview(pickle.dumps(obj, PROTOCOL))] if _is_plain(obj) else stored_form.pickle_pieces(obj)
+    return [memoryview(_BODY_TAG + varint(sum(map(len, pieces)))), *pieces]
+
+
 def dumps_for_all(obj: Any) -> bytes:
-    """Return the serialized `to_value_for_all`."""
-    return dumps(obj) if _is_plain(obj) else to_value_for_all(obj).SerializeToString(deterministic=True)
+    """Return the joined `pieces_for_all`."""
+    return dumps(obj) if _is_plain(obj) else b"".join(pieces_for_all(obj))
 
 
 def dumps_small(obj: Any, as_json: bool = False) -> bytes | None:
@@ -414,10 +449,13 @@ def loads_stored(body: bytes) -> Any:
     return unpickling.load(value.named) if value.named and not value.body else from_value(value)
 
 
-def _unpickle(body: bytes) -> Any:
+def _unpickle(body: bytes | memoryview) -> Any:
     try:
+        if isinstance(body, memoryview) and not body.readonly and stored_form.has_buffers(body):
+            return stored_form.load(body)
         return unpickling.load(body)
     except Exception as error:
+        body = bytes(body)
         # Cloudburst programs send bytes as they are. Only a real pickle has this start and this end.
         if body[:1] != b"\x80" or body[-1:] != b".":
             return body

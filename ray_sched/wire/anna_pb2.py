@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from ray_sched.wire import shared_pb2 as ray__sched_dot_wire_dot_shared__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19ray_sched/wire/anna.proto\x12\x0eray_sched.wire\x1a\x1bray_sched/wire/shared.proto\"\xe1\x02\n\x08KeyTuple\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x0clattice_type\x18\x02 \x01(\x0e\x32\x1b.ray_sched.wire.LatticeType\x12(\n\x05\x65rror\x18\x03 \x01(\x0e\x32\x19.ray_sched.wire.AnnaError\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x1a\n\x12\x61\x64\x64ress_cache_size\x18\x05 \x01(\r\x12\x12\n\ninvalidate\x18\x06 \x01(\x08\x12\x0e\n\x06remove\x18\x64 \x01(\x08\x12\r\n\x05ttl_s\x18\x65 \x01(\r\x12\x10\n\x08replaces\x18g \x01(\x08\x12\x0e\n\x06unless\x18n \x01(\t\x12\x15\n\rwithout_value\x18k \x01(\x08\x12\x0f\n\x07version\x18o \x01(\x06\x12\x0c\n\x04size\x18p \x01(\x04\x12\x10\n\x08transfer\x18h \x01(\t\x12\x0c\n\x04part\x18i \x01(\r\x12\r\n\x05parts\x18j \x01(\rJ\x04\x08\x66\x10g\"\xb5\x01\n\nKeyRequest\x12)\n\x04type\x18\x01 \x01(\x0e\x32\x1b.ray_sched.wire.RequestType\x12(\n\x06tuples\x18\x02 \x03(\x0b\x32\x18.ray_sched.wire.KeyTuple\x12\x18\n\x10response_address\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x0f\n\x07wait_ms\x18\x64 \x01(\r\x12\x13\n\x0breads_parts\x18\x65 \x01(\x08\"\xa1\x01\n\x0bKeyResponse\x12)\n\x04type\x18\x01 \x01(\x0e\x32\x1b.ray_sched.wire.RequestType\x12(\n\x06tuples\x18\x02 \x03(\x0b\x32\x18.ray_sched.wire.KeyTuple\x12\x13\n\x0bresponse_id\x18\x03 \x01(\t\x12(\n\x05\x65rror\x18\x04 \x01(\x0e\x32\x19.ray_sched.wire.AnnaError\"O\n\x11KeyAddressRequest\x12\x18\n\x10response_address\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"\xe3\x01\n\x12KeyAddressResponse\x12@\n\taddresses\x18\x01 \x03(\x0b\x32-.ray_sched.wire.KeyAddressResponse.KeyAddress\x12(\n\x05\x65rror\x18\x02 \x01(\x0e\x32\x19.ray_sched.wire.AnnaError\x12\x13\n\x0bresponse_id\x18\x03 \x01(\t\x12\x10\n\x08\x61ll_keys\x18\x64 \x01(\x08\x12\x12\n\npart_bytes\x18\x65 \x01(\r\x1a&\n\nKeyAddress\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0b\n\x03ips\x18\x02 \x03(\t\",\n\x08LWWValue\x12\x11\n\ttimestamp\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x0c\"\x1a\n\x08SetValue\x12\x0e\n\x06values\x18\x01 \x03(\x0c\"\xa7\x01\n\x14SingleKeyCausalValue\x12K\n\x0cvector_clock\x18\x01 \x03(\x0b\x32\x35.ray_sched.wire.SingleKeyCausalValue.VectorClockEntry\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x1a\x32\n\x10VectorClockEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\xd7\x01\n\x13MultiKeyCausalValue\x12J\n\x0cvector_clock\x18\x01 \x03(\x0b\x32\x34.ray_sched.wire.MultiKeyCausalValue.VectorClockEntry\x12\x30\n\x0c\x64\x65pendencies\x18\x02 \x03(\x0b\x32\x1a.ray_sched.wire.KeyVersion\x12\x0e\n\x06values\x18\x03 \x03(\x0c\x1a\x32\n\x10VectorClockEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"0\n\rPriorityValue\x12\x10\n\x08priority\x18\x01 \x01(\x01\x12\r\n\x05value\x18\x02 \x01(\x0c*3\n\x0bRequestType\x12\x12\n\x0eRT_UNSPECIFIED\x10\x00\x12\x07\n\x03GET\x10\x01\x12\x07\n\x03PUT\x10\x02*m\n\x0bLatticeType\x12\x08\n\x04NONE\x10\x00\x12\x07\n\x03LWW\x10\x01\x12\x07\n\x03SET\x10\x02\x12\x11\n\rSINGLE_CAUSAL\x10\x03\x12\x10\n\x0cMULTI_CAUSAL\x10\x04\x12\x0f\n\x0bORDERED_SET\x10\x05\x12\x0c\n\x08PRIORITY\x10\x06*\x8c\x01\n\tAnnaError\x12\x0c\n\x08NO_ERROR\x10\x00\x12\x0b\n\x07KEY_DNE\x10\x01\x12\x10\n\x0cWRONG_THREAD\x10\x02\x12\x0b\n\x07TIMEOUT\x10\x03\x12\x0b\n\x07LATTICE\x10\x04\x12\x0e\n\nNO_SERVERS\x10\x05\x12\x08\n\x04\x46ULL\x10\x64\x12\r\n\tDISK_FULL\x10\x65\x12\x0f\n\x0bNO_TRANSFER\x10\x66\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19ray_sched/wire/anna.proto\x12\x0eray_sched.wire\x1a\x1bray_sched/wire/shared.proto\"\xff\x02\n\x08KeyTuple\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x0clattice_type\x18\x02 \x01(\x0e\x32\x1b.ray_sched.wire.LatticeType\x12(\n\x05\x65rror\x18\x03 \x01(\x0e\x32\x19.ray_sched.wire.AnnaError\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x1a\n\x12\x61\x64\x64ress_cache_size\x18\x05 \x01(\r\x12\x12\n\ninvalidate\x18\x06 \x01(\x08\x12\x0e\n\x06remove\x18\x64 \x01(\x08\x12\r\n\x05ttl_s\x18\x65 \x01(\r\x12\x10\n\x08replaces\x18g \x01(\x08\x12\x0e\n\x06unless\x18n \x01(\t\x12\x15\n\rwithout_value\x18k \x01(\x08\x12\x0f\n\x07version\x18o \x01(\x06\x12\x0c\n\x04size\x18p \x01(\x04\x12\x10\n\x08transfer\x18h \x01(\t\x12\x0c\n\x04part\x18i \x01(\r\x12\r\n\x05parts\x18j \x01(\r\x12\x0c\n\x04\x66ile\x18q \x01(\t\x12\x0e\n\x06origin\x18r \x01(\tJ\x04\x08\x66\x10g\"\xb5\x01\n\nKeyRequest\x12)\n\x04type\x18\x01 \x01(\x0e\x32\x1b.ray_sched.wire.RequestType\x12(\n\x06tuples\x18\x02 \x03(\x0b\x32\x18.ray_sched.wire.KeyTuple\x12\x18\n\x10response_address\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x0f\n\x07wait_ms\x18\x64 \x01(\r\x12\x13\n\x0breads_parts\x18\x65 \x01(\x08\"\xa1\x01\n\x0bKeyResponse\x12)\n\x04type\x18\x01 \x01(\x0e\x32\x1b.ray_sched.wire.RequestType\x12(\n\x06tuples\x18\x02 \x03(\x0b\x32\x18.ray_sched.wire.KeyTuple\x12\x13\n\x0bresponse_id\x18\x03 \x01(\t\x12(\n\x05\x65rror\x18\x04 \x01(\x0e\x32\x19.ray_sched.wire.AnnaError\"O\n\x11KeyAddressRequest\x12\x18\n\x10response_address\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"\xe3\x01\n\x12KeyAddressResponse\x12@\n\taddresses\x18\x01 \x03(\x0b\x32-.ray_sched.wire.KeyAddressResponse.KeyAddress\x12(\n\x05\x65rror\x18\x02 \x01(\x0e\x32\x19.ray_sched.wire.AnnaError\x12\x13\n\x0bresponse_id\x18\x03 \x01(\t\x12\x10\n\x08\x61ll_keys\x18\x64 \x01(\x08\x12\x12\n\npart_bytes\x18\x65 \x01(\r\x1a&\n\nKeyAddress\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0b\n\x03ips\x18\x02 \x03(\t\",\n\x08LWWValue\x12\x11\n\ttimestamp\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x0c\"\x1a\n\x08SetValue\x12\x0e\n\x06values\x18\x01 \x03(\x0c\"\xa7\x01\n\x14SingleKeyCausalValue\x12K\n\x0cvector_clock\x18\x01 \x03(\x0b\x32\x35.ray_sched.wire.SingleKeyCausalValue.VectorClockEntry\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x1a\x32\n\x10VectorClockEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\xd7\x01\n\x13MultiKeyCausalValue\x12J\n\x0cvector_clock\x18\x01 \x03(\x0b\x32\x34.ray_sched.wire.MultiKeyCausalValue.VectorClockEntry\x12\x30\n\x0c\x64\x65pendencies\x18\x02 \x03(\x0b\x32\x1a.ray_sched.wire.KeyVersion\x12\x0e\n\x06values\x18\x03 \x03(\x0c\x1a\x32\n\x10VectorClockEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"0\n\rPriorityValue\x12\x10\n\x08priority\x18\x01 \x01(\x01\x12\r\n\x05value\x18\x02 \x01(\x0c*3\n\x0bRequestType\x12\x12\n\x0eRT_UNSPECIFIED\x10\x00\x12\x07\n\x03GET\x10\x01\x12\x07\n\x03PUT\x10\x02*m\n\x0bLatticeType\x12\x08\n\x04NONE\x10\x00\x12\x07\n\x03LWW\x10\x01\x12\x07\n\x03SET\x10\x02\x12\x11\n\rSINGLE_CAUSAL\x10\x03\x12\x10\n\x0cMULTI_CAUSAL\x10\x04\x12\x0f\n\x0bORDERED_SET\x10\x05\x12\x0c\n\x08PRIORITY\x10\x06*\x8c\x01\n\tAnnaError\x12\x0c\n\x08NO_ERROR\x10\x00\x12\x0b\n\x07KEY_DNE\x10\x01\x12\x10\n\x0cWRONG_THREAD\x10\x02\x12\x0b\n\x07TIMEOUT\x10\x03\x12\x0b\n\x07LATTICE\x10\x04\x12\x0e\n\nNO_SERVERS\x10\x05\x12\x08\n\x04\x46ULL\x10\x64\x12\r\n\tDISK_FULL\x10\x65\x12\x0f\n\x0bNO_TRANSFER\x10\x66\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,36 +26,36 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_SINGLEKEYCAUSALVALUE_VECTORCLOCKENTRY']._serialized_options = b'8\001'
   _globals['_MULTIKEYCAUSALVALUE_VECTORCLOCKENTRY']._options = None
   _globals['_MULTIKEYCAUSALVALUE_VECTORCLOCKENTRY']._serialized_options = b'8\001'
-  _globals['_REQUESTTYPE']._serialized_start=1601
-  _globals['_REQUESTTYPE']._serialized_end=1652
-  _globals['_LATTICETYPE']._serialized_start=1654
-  _globals['_LATTICETYPE']._serialized_end=1763
-  _globals['_ANNAERROR']._serialized_start=1766
-  _globals['_ANNAERROR']._serialized_end=1906
+  _globals['_REQUESTTYPE']._serialized_start=1631
+  _globals['_REQUESTTYPE']._serialized_end=1682
+  _globals['_LATTICETYPE']._serialized_start=1684
+  _globals['_LATTICETYPE']._serialized_end=1793
+  _globals['_ANNAERROR']._serialized_start=1796
+  _globals['_ANNAERROR']._serialized_end=1936
   _globals['_KEYTUPLE']._serialized_start=75
-  _globals['_KEYTUPLE']._serialized_end=428
-  _globals['_KEYREQUEST']._serialized_start=431
-  _globals['_KEYREQUEST']._serialized_end=612
-  _globals['_KEYRESPONSE']._serialized_start=615
-  _globals['_KEYRESPONSE']._serialized_end=776
-  _globals['_KEYADDRESSREQUEST']._serialized_start=778
-  _globals['_KEYADDRESSREQUEST']._serialized_end=857
-  _globals['_KEYADDRESSRESPONSE']._serialized_start=860
-  _globals['_KEYADDRESSRESPONSE']._serialized_end=1087
-  _globals['_KEYADDRESSRESPONSE_KEYADDRESS']._serialized_start=1049
-  _globals['_KEYADDRESSRESPONSE_KEYADDRESS']._serialized_end=1087
-  _globals['_LWWVALUE']._serialized_start=1089
-  _globals['_LWWVALUE']._serialized_end=1133
-  _globals['_SETVALUE']._serialized_start=1135
-  _globals['_SETVALUE']._serialized_end=1161
-  _globals['_SINGLEKEYCAUSALVALUE']._serialized_start=1164
-  _globals['_SINGLEKEYCAUSALVALUE']._serialized_end=1331
-  _globals['_SINGLEKEYCAUSALVALUE_VECTORCLOCKENTRY']._serialized_start=1281
-  _globals['_SINGLEKEYCAUSALVALUE_VECTORCLOCKENTRY']._serialized_end=1331
-  _globals['_MULTIKEYCAUSALVALUE']._serialized_start=1334
-  _globals['_MULTIKEYCAUSALVALUE']._serialized_end=1549
-  _globals['_MULTIKEYCAUSALVALUE_VECTORCLOCKENTRY']._serialized_start=1281
-  _globals['_MULTIKEYCAUSALVALUE_VECTORCLOCKENTRY']._serialized_end=1331
-  _globals['_PRIORITYVALUE']._serialized_start=1551
-  _globals['_PRIORITYVALUE']._serialized_end=1599
+  _globals['_KEYTUPLE']._serialized_end=458
+  _globals['_KEYREQUEST']._serialized_start=461
+  _globals['_KEYREQUEST']._serialized_end=642
+  _globals['_KEYRESPONSE']._serialized_start=645
+  _globals['_KEYRESPONSE']._serialized_end=806
+  _globals['_KEYADDRESSREQUEST']._serialized_start=808
+  _globals['_KEYADDRESSREQUEST']._serialized_end=887
+  _globals['_KEYADDRESSRESPONSE']._serialized_start=890
+  _globals['_KEYADDRESSRESPONSE']._serialized_end=1117
+  _globals['_KEYADDRESSRESPONSE_KEYADDRESS']._serialized_start=1079
+  _globals['_KEYADDRESSRESPONSE_KEYADDRESS']._serialized_end=1117
+  _globals['_LWWVALUE']._serialized_start=1119
+  _globals['_LWWVALUE']._serialized_end=1163
+  _globals['_SETVALUE']._serialized_start=1165
+  _globals['_SETVALUE']._serialized_end=1191
+  _globals['_SINGLEKEYCAUSALVALUE']._serialized_start=1194
+  _globals['_SINGLEKEYCAUSALVALUE']._serialized_end=1361
+  _globals['_SINGLEKEYCAUSALVALUE_VECTORCLOCKENTRY']._serialized_start=1311
+  _globals['_SINGLEKEYCAUSALVALUE_VECTORCLOCKENTRY']._serialized_end=1361
+  _globals['_MULTIKEYCAUSALVALUE']._serialized_start=1364
+  _globals['_MULTIKEYCAUSALVALUE']._serialized_end=1579
+  _globals['_MULTIKEYCAUSALVALUE_VECTORCLOCKENTRY']._serialized_start=1311
+  _globals['_MULTIKEYCAUSALVALUE_VECTORCLOCKENTRY']._serialized_end=1361
+  _globals['_PRIORITYVALUE']._serialized_start=1581
+  _globals['_PRIORITYVALUE']._serialized_end=1629
 # @@protoc_insertion_point(module_scope)

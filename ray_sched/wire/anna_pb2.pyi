@@ -55,7 +55,7 @@ DISK_FULL: AnnaError
 NO_TRANSFER: AnnaError
 
 class KeyTuple(_message.Message):
-    __slots__ = ("key", "lattice_type", "error", "payload", "address_cache_size", "invalidate", "remove", "ttl_s", "replaces", "unless", "without_value", "version", "size", "transfer", "part", "parts")
+    __slots__ = ("key", "lattice_type", "error", "payload", "address_cache_size", "invalidate", "remove", "ttl_s", "replaces", "unless", "without_value", "version", "size", "transfer", "part", "parts", "file", "origin")
     KEY_FIELD_NUMBER: _ClassVar[int]
     LATTICE_TYPE_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
@@ -72,6 +72,8 @@ class KeyTuple(_message.Message):
     TRANSFER_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
+    FILE_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
     key: str
     lattice_type: LatticeType
     error: AnnaError
@@ -88,7 +90,9 @@ class KeyTuple(_message.Message):
     transfer: str
     part: int
     parts: int
-    def __init__(self, key: _Optional[str] = ..., lattice_type: _Optional[_Union[LatticeType, str]] = ..., error: _Optional[_Union[AnnaError, str]] = ..., payload: _Optional[bytes] = ..., address_cache_size: _Optional[int] = ..., invalidate: bool = ..., remove: bool = ..., ttl_s: _Optional[int] = ..., replaces: bool = ..., unless: _Optional[str] = ..., without_value: bool = ..., version: _Optional[int] = ..., size: _Optional[int] = ..., transfer: _Optional[str] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ...) -> None: ...
+    file: str
+    origin: str
+    def __init__(self, key: _Optional[str] = ..., lattice_type: _Optional[_Union[LatticeType, str]] = ..., error: _Optional[_Union[AnnaError, str]] = ..., payload: _Optional[bytes] = ..., address_cache_size: _Optional[int] = ..., invalidate: bool = ..., remove: bool = ..., ttl_s: _Optional[int] = ..., replaces: bool = ..., unless: _Optional[str] = ..., without_value: bool = ..., version: _Optional[int] = ..., size: _Optional[int] = ..., transfer: _Optional[str] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ..., file: _Optional[str] = ..., origin: _Optional[str] = ...) -> None: ...
 
 class KeyRequest(_message.Message):
     __slots__ = ("type", "tuples", "response_address", "request_id", "wait_ms", "reads_parts")

@@ -113,14 +113,16 @@ class ThreadStatus(_message.Message):
     def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., protocol: _Optional[int] = ..., version: _Optional[str] = ..., unnumbered_session: _Optional[int] = ..., pid: _Optional[int] = ..., state_number: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., is_ending: bool = ..., stopping_runs: _Optional[_Iterable[int]] = ..., stateless: _Optional[_Mapping[str, int]] = ..., store: _Optional[_Union[StoreName, _Mapping]] = ..., foreign_runs: _Optional[int] = ..., occupancy: _Optional[int] = ..., is_extra: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., memory_bytes: _Optional[int] = ..., cache_events: _Optional[_Iterable[_Union[CacheEvent, _Mapping]]] = ...) -> None: ...
 
 class CacheEvent(_message.Message):
-    __slots__ = ("key", "is_cached", "fetch_us")
+    __slots__ = ("key", "is_cached", "fetch_us", "size")
     KEY_FIELD_NUMBER: _ClassVar[int]
     IS_CACHED_FIELD_NUMBER: _ClassVar[int]
     FETCH_US_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
     key: str
     is_cached: bool
     fetch_us: int
-    def __init__(self, key: _Optional[str] = ..., is_cached: bool = ..., fetch_us: _Optional[int] = ...) -> None: ...
+    size: int
+    def __init__(self, key: _Optional[str] = ..., is_cached: bool = ..., fetch_us: _Optional[int] = ..., size: _Optional[int] = ...) -> None: ...
 
 class RunTime(_message.Message):
     __slots__ = ("function", "microseconds", "is_first")

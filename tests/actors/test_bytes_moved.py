@@ -301,14 +301,20 @@ def check_through_store(machine: Machine, work: Callable[[], int]) -> None:
     eventually(lambda: not machine.given_keys(), "the argument is freed")
 
 
-def test_a_shared_value_goes_through_the_store_once(machine: Machine) -> None:
-    def work() -> None:
+@durable
+def test_shared_and_stored_values_move_only_to_the_store(machine: Machine) -> None:
+    def share() -> None:
         shared = machine.client.share(VALUES)
         for _ in range(3):
             machine.consume(shared)
 
-    moved = moved_by(work)
-    assert SIZE < moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    def put() -> None:
+        machine.client.put("key", VALUES)
+        machine.consume(CloudburstReference("key"))
+        assert np.array_equal(machine.client.get("key"), VALUES)
+
+    for moved in moved_by(share), moved_by(put):
+        assert SIZE < moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
 
 
 def test_a_large_variable_goes_through_the_store_once(machine: Machine) -> None:
@@ -439,7 +445,7 @@ def test_an_argument_that_the_executor_cannot_fetch_goes_through_the_store(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Reader, "_here", lambda *_: None)
-    monkeypatch.setattr(Reader, "_from_origins", lambda *_: None)
+    monkeypatch.setattr(Reader, "_is_avoided", lambda *_: True)
     check_through_store(machine, lambda: machine.total(VALUES).result(WAIT_S))
 
 

@@ -17,6 +17,11 @@ def write_file(obj: Any) -> str:
         return ""
 
 
+def nothing(name: str) -> shared_files.Content:
+    """Answer for a server that has no files of its own."""
+    raise FileNotFoundError(name)
+
+
 def read_file(name: str) -> Any:
     return shared_files.content_of(name).load()
 

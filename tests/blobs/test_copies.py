@@ -17,14 +17,11 @@ from ray_sched.blobs.copies import Source, Trees
 from ray_sched.blobs.reader import Kind, Reader, Ref, no_store
 from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.transfers import BlobServer, Fetcher
+from tests.blobs.files import nothing
 from tests.waiting import WAIT_S
 
 VALUE = os.urandom(1_000_000)
 FILE = shared_files.joined([memoryview(VALUE)])
-
-
-def nothing(name: str) -> Content:
-    raise FileNotFoundError(name)
 
 
 class Node:

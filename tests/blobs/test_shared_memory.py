@@ -21,13 +21,13 @@ from ray_sched.blobs import shared_files
 from ray_sched.blobs.machine_cache import MachineCache
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_memory import NearMark, is_near, shared_folder
-from ray_sched.executor.state.value_cache import ValueCache
+from ray_sched.executor.state.value_cache import ValueCache, load_object
 from ray_sched.kvs import change_counters
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.serialization.values import dumps
 from ray_sched.wire import answer_forms
 from tests.blobs.files import read_file, write_file
 from tests.namespaces import CONTAINER
@@ -65,10 +65,8 @@ def use_full_memory() -> None:
     with KvsClient(IP, IP) as client:
         cache = ValueCache(client, MachineCache(IP, 1 << 30), 0.0, ChangeCounters(IP))
         for content in (b"1" * 100_000, b"2" * 100_000):
-            client.put_bytes("key", content)
-            lattice = cache.get_many({"key": True})["key"]
-            assert isinstance(lattice, LWW) and lattice.value == content
-            cache.keep("key", lattice, content)
+            client.put_bytes("key", dumps(content))
+            assert load_object(cache.get_many({"key": True})["key"]) == content
     server.stop()
     if shared_folder() is not None:
         mark = NearMark(f"tcp://{IP}:5000")
@@ -108,13 +106,12 @@ def use_removed_memory() -> None:
         files = MachineCache(IP, 1 << 30)
         cache = ValueCache(client, files, 0.0, counters)
         for content in (b"1" * 100_000, b"2" * 100_000):
-            client.put_bytes("key", content)
-            lattice = cache.get_many({"key": True})["key"]
-            assert isinstance(lattice, LWW) and lattice.value == content
+            client.put_bytes("key", dumps(content))
+            assert load_object(cache.get_many({"key": True})["key"]) == content
             assert counters.count("key") is not None
             log_out()
             assert counters.count("key") is None
-            cache.keep("key", lattice, content)
+            cache.get_many({"key": True})
             assert files.names() == ["key"] and shared_folder() is not None
             assert read_file(write_file(content)) == content
             mark.renew()
@@ -159,7 +156,7 @@ def test_the_cache_gives_way_to_a_result_but_not_in_vain() -> None:
 def crowd_the_cache() -> None:
     cache = MachineCache(IP, 1 << 30)
     for used_at, name in enumerate(("old", "new")):
-        cache.add(name, [memoryview(bytes(1_000_000))], 0)
+        cache.add(name, lambda file: shared_files.write_parts(file, [memoryview(bytes(1_000_000))]))
         os.utime(cache.path_of(name), (used_at, used_at))
     with tempfile.TemporaryDirectory() as disk:
         folder = ResultFolder.create(IP, Path(disk), 2_500_000, cache)

@@ -18,6 +18,7 @@ from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.errors import BadMessageError, KvsError
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.lattices import LWW, SetLattice
 from ray_sched.kvs.store import Store, StoreFullError
 from ray_sched.kvs.store_file import DiskFullError, StoreFile
@@ -132,7 +133,7 @@ def test_asking_whether_a_key_exists_reads_nothing(
     client = stack.enter_context(KvsClient(ip, ip, timeout_s=WAIT_S))
     assert {*client.existing([*values, "set", "missing"])} == {"small", "one part", "parts", "set"}
     left_out = client.get_changed({"parts": 0}, max_bytes=1)["parts"]
-    assert client.get_changed({"parts": left_out.version}) == {"parts": (left_out.version, len(LARGE))}
+    assert client.get_changed({"parts": left_out.version}) == {"parts": LeftOut(left_out.version, len(LARGE))}
 
 
 def test_a_reader_keeps_its_value_until_the_last_part(store: Store) -> None:

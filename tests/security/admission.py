@@ -51,10 +51,8 @@ class Port:
 
     @property
     def takes_requests(self) -> bool:
-        numbers = (
-            (*ports.REQUEST_PORTS, ports.RELAY) if self.owner == GROUP else map(ports.blob_port, range(2))
-        )
-        return self.number in numbers
+        of_group = *ports.REQUEST_PORTS, ports.RELAY, ports.KVS_FILES
+        return self.number in (of_group if self.owner == GROUP else map(ports.blob_port, range(2)))
 
 
 def table(owner: str) -> Iterator[tuple[str, Collection[int], set[str]]]:
@@ -66,6 +64,7 @@ def table(owner: str) -> Iterator[tuple[str, Collection[int], set[str]]]:
         yield "updates", {ports.SCHEDULER_UPDATE}, {GROUP}
         routing = range(ports.KVS_ROUTING, ports.KVS_ROUTING + ports.KVS_ROUTING_THREADS)
         yield "the store", {*routing, ports.KVS_STORAGE}, {CLIENT, EXECUTOR, GROUP}
+        yield "large stored values", {ports.KVS_FILES}, {EXECUTOR, GROUP}
     if owner == EXECUTOR:
         layout = ports.CLASSIC
         work = (layout.pin, layout.unpin, layout.call, layout.schedule, layout.depart)

@@ -34,6 +34,8 @@ from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.values.blob_names import BLOBS, overwritten
 from ray_sched.errors import KvsError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.exchange import LeftOut
+from ray_sched.kvs.objects import open_left_out
 from ray_sched.runtime import nesting
 from ray_sched.serialization.values import failure, value_in
 from ray_sched.sleeping import sleep
@@ -131,6 +133,13 @@ class LargeResults:
             self.held.pop(id, None)
             self.release(id)
         return found if isinstance(found, bytes) else value_in(found) or b""
+
+    def open_stored(self, key: str, value: LeftOut) -> Content | None:
+        """Return a large stored value; None if it has changed meanwhile. Raises as `KvsClient.get` does."""
+        try:
+            return open_left_out(self._kvs, key, value, self._reader, may_connect=self._may_connect).content
+        except NowhereError:
+            return None
 
     def _read(self, id: str, ref: cb.BlobRef) -> Content | bytes:
         """Return the result, or an error value. Raises RaySchedError."""

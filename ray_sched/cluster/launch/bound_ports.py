@@ -22,7 +22,8 @@ def group_ports(config: Config) -> dict[int, str]:
     bound = {port.number: port.purpose for port in ports.SCHEDULER} | {ports.RELAY: "relay"}
     if config.has_own_store:
         routing = range(ports.KVS_ROUTING, ports.KVS_ROUTING + ports.KVS_ROUTING_THREADS)
-        bound |= {**dict.fromkeys(routing, "KVS routing"), ports.KVS_STORAGE: "KVS storage"}
+        bound |= dict.fromkeys(routing, "KVS routing")
+        bound |= {ports.KVS_STORAGE: "KVS storage", ports.KVS_FILES: "KVS files"}
     bound = {ports.endpoint(config.address, port)[1]: purpose for port, purpose in bound.items()}
     if config.web.port not in (0, PAGE_PORT) and config.web_url_host == config.host:
         bound[config.web.port] = "web page"

@@ -23,6 +23,12 @@ NOTE_S: Final = 15.0
 """How long a note counts. A list that is published after the note arrives within this time."""
 UNKNOWN_MISS_S: Final = 1e-6
 """The assumed fetch time of an unmeasured input. It breaks ties between nodes, but makes no call wait."""
+FIRST_BYTES_PER_S: Final = 50e6
+"""The speed of fetches until one is measured: that of one transfer on a busy link of 1 Gbit/s."""
+MEASURED_BYTES: Final = 1 << 22
+"""A smaller fetch takes mostly round trips, and does not count for the speed."""
+NEW_WEIGHT: Final = 0.25
+"""The weight of the latest fetch in the moving average of the speed."""
 
 
 class _Note(NamedTuple):
@@ -42,6 +48,7 @@ class CachedKeys:
         self._keys: dict[str, frozenset[str]] = {}
         self._notes = OrderedDict[tuple[str, str], _Note]()
         """By address and key, the oldest first."""
+        self._byte_s: float | None = None
         self._miss_s = BoundedDict[str, float](MAX_KEYS)
         self._miss_of_function_s = BoundedDict[str, float](MAX_KEYS)
 
@@ -67,6 +74,10 @@ class CachedKeys:
         known_s = self._miss_s.get(key)
         return self._miss_of_function_s.get(function, UNKNOWN_MISS_S) if known_s is None else known_s
 
+    def fetch_s(self, size: int) -> float:
+        """Return the expected time to fetch a value, from the latest fetches of all large values."""
+        return size / FIRST_BYTES_PER_S if self._byte_s is None else size * self._byte_s
+
     def on_sent(self, ip: str, key: str, function: str, now: float) -> None:
         """Note that a call with this input was sent to a node."""
         is_listed = key in self._keys.get(ip, ()) and (ip, key) not in self._notes
@@ -75,14 +86,23 @@ class CachedKeys:
 
     def on_events(self, ip: str, events: Iterable[CacheEvent], now: float) -> None:
         for event in events:
-            key = event.key[:MAX_KEY_LENGTH]
             if event.HasField("fetch_us"):
                 self.fetched_at[ip] = now
+                self._measure(event)
+            if not (key := event.key[:MAX_KEY_LENGTH]):
+                continue
+            if event.HasField("fetch_us"):
                 self._miss_s[key] = event.fetch_us / 1e6 if event.is_cached else 0.0
                 if (note := self._notes.get((ip, key))) is not None and note.function:
                     self._miss_of_function_s[note.function] = self._miss_s[key]
             if event.is_cached or ip in self.ips.get(key, ()):
                 self._note(ip, key, _Note(now, ""), is_cached=event.is_cached)
+
+    def _measure(self, event: CacheEvent) -> None:
+        if event.size >= MEASURED_BYTES:
+            byte_s = event.fetch_us / 1e6 / event.size
+            before = byte_s if self._byte_s is None else self._byte_s
+            self._byte_s = before + NEW_WEIGHT * (byte_s - before)
 
     def expire(self, now: float) -> None:
         """Drop the notes that are older than `NOTE_S`, so that the published lists apply again."""

@@ -79,11 +79,13 @@ class CacheLog:
         """The totals for large inputs."""
         self._counting = lock or nullcontext()
 
-    def fetched(self, key: str, seconds: float, *, is_cached: bool) -> None:
-        """Report that an input was fetched, and whether the node has it now."""
+    def fetched(self, key: str, seconds: float, *, is_cached: bool, size: int = 0) -> None:
+        """Report that an input of `size` bytes was fetched, and whether the node has it now."""
         if len(key) <= MAX_KEY_LENGTH:
             fetch_us = min(round(1e6 * seconds), MAX_FETCH_US)
-            self.events.append(internal.CacheEvent(key=key, is_cached=is_cached, fetch_us=fetch_us))
+            self.events.append(
+                internal.CacheEvent(key=key, is_cached=is_cached, fetch_us=fetch_us, size=size)
+            )
 
     def evicted(self, key: str) -> None:
         """Report that the node no longer has the value of a store key."""

@@ -236,7 +236,7 @@ class ArgumentReader:
             if is_there:
                 raise KvsError(f"the result of call {id}, which this call needs, has expired")
             raise self._missing_keys.error_for(request, [key])
-        return lambda: _unless_error(key, self._cache.reveal(key, lattice, deserialize=True))
+        return lambda: _unless_error(key, self._cache.reveal(lattice, deserialize=True))
 
     def _objects(self, values: Sequence[cb.Value], request: RunRequest) -> list[Any]:
         objects: list[Any] = []
@@ -337,7 +337,7 @@ class ArgumentReader:
                     known[place] = _unless_error(key, self._loaded.get(key, found[key], copy=copy))
                 else:
                     known[place] = self._cache.reveal(
-                        key, found[key], deserialize=False, as_cloudburst=is_cloudburst
+                        found[key], deserialize=False, as_cloudburst=is_cloudburst
                     )
             if request.dependencies is not None:
                 request.dependencies.read(key, clock_of(found[key]))

@@ -77,7 +77,7 @@ class LoadedObjects:
     def get(self, key: str, stored: Lattice | CachedValue, *, copy: bool) -> Any:
         """Return the object in a value from `ValueCache.get_many`. Raises what unpickling raises."""
         load = self._copy if copy else partial(self._reuse, key)
-        return self._cache.reveal(key, stored, deserialize=True, load=load)
+        return self._cache.reveal(stored, deserialize=True, load=load)
 
     def expire(self, now: float) -> None:
         """Free idle objects, and those of unloaded programs. Executors call this periodically."""
@@ -97,12 +97,10 @@ class LoadedObjects:
 
     def _reuse(self, key: str, stored: Lattice | CachedValue) -> Any:
         place = self._place_of(key)
-        # The node's cache must not get an object that a function has had, and may have changed after all.
-        will_be_cached = not isinstance(stored, CachedValue) and self._cache.can_keep(stored, key)
         version = stored.version if isinstance(stored, (CachedValue, LWW)) else stored
         loaded = self._objects.get(place)
         is_new = False
-        if loaded is None or loaded.version != version or will_be_cached:
+        if loaded is None or loaded.version != version:
             code = unpickling.running()
             uses = 0 if code is None else code.uses
             loaded = _LoadedObject(load_object(stored), version, size_of(stored))

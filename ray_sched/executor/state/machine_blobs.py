@@ -51,8 +51,8 @@ class MachineBlobs:
         config, ip = base.config, base.ip
         self.log = base.load.cache
         self.cache = MachineCache(ip, config.executor.cache_bytes, self.log.evicted)
-        self._fetcher = Fetcher(base.keys)
-        self._reader = Reader(self._fetcher, self._folders, self._make_copy, offer=self._offer)
+        self.fetcher = Fetcher(base.keys)
+        self._reader = Reader(self.fetcher, self._folders, self._make_copy, offer=self.offer)
         self._ip = ip
         self._kvs = base.kvs
         self._on_kept = on_kept
@@ -109,9 +109,10 @@ class MachineBlobs:
         began = time.monotonic()
         opened = self._find_or_fetch(ref)
         if opened.was_fetched:
-            self.log.count_miss(len(opened.content.whole))
-            if ref.kind is Kind.ARGUMENT:  # the Ingress already knows where the copies of results are
-                self.log.fetched(ref.name, time.monotonic() - began, is_cached=opened.is_cached)
+            size = len(opened.content.whole)
+            key = "" if ref.kind is Kind.RESULT else ref.name  # the Ingress knows where results have copies
+            self.log.count_miss(size)
+            self.log.fetched(key, time.monotonic() - began, is_cached=opened.is_cached, size=size)
         else:
             self.log.count_hit()
         return opened.content
@@ -123,7 +124,8 @@ class MachineBlobs:
     def _folders(self) -> list[ResultFolder]:
         return [self._folder()] if self.origin else []
 
-    def _offer(self, copy: Copy) -> Source | None:
+    def offer(self, copy: Copy) -> Source | None:
+        """Serve a copy to other machines, and return where they find it; None without a server."""
         return None if self._server is None else self._server.offer(copy)
 
     def _make_copy(self, ref: Ref, write: Callable[[int], None]) -> shared_files.Content | None:
@@ -147,7 +149,7 @@ class MachineBlobs:
 
         def ask(verb: str) -> str:
             try:
-                return self._fetcher.ask(ref.origins[0], verb, ref.name)
+                return self.fetcher.ask(ref.origins[0], verb, ref.name)
             except OSError as error:
                 raise NowhereError(ref.name) from error
 
@@ -241,7 +243,7 @@ class MachineBlobs:
     def close(self) -> None:
         if self._server is not None:
             self._server.close()
-        self._fetcher.close()
+        self.fetcher.close()
         self.cache.clear()
         if self._opened is not None:
             self._opened.close()

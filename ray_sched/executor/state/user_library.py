@@ -14,9 +14,9 @@ from ray_sched.core.catalog.releases import DEPLOYED
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KeyMissingError
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.state.value_cache import ValueCache
-from ray_sched.kvs.objects import payload_of
+from ray_sched.kvs.objects import payload_of, put_pieces
 from ray_sched.serialization.numpy_pickles import for_numpy_1
-from ray_sched.serialization.values import PROTOCOL, dumps_for_all, loads_stored
+from ray_sched.serialization.values import PROTOCOL, loads_stored, pieces_for_all
 from ray_sched.wire.codec import check_name
 from ray_sched.wire.ports import tcp
 
@@ -57,9 +57,7 @@ class UserLibrary:
         """
         found = self._cache.get_many(dict.fromkeys(keys_in(ref), deserialize), are_inputs=False)
         values = {
-            key: None
-            if lattice is None
-            else self._cache.reveal(key, lattice, deserialize, self._is_cloudburst)
+            key: None if lattice is None else self._cache.reveal(lattice, deserialize, self._is_cloudburst)
             for key, lattice in found.items()
         }
         return values if isinstance(ref, list) else values[ref]
@@ -75,7 +73,7 @@ class UserLibrary:
         return self._put(check_name("a store key", ref if key is _NOT_GIVEN else key), value)
 
     def _put(self, key: str, value: Any) -> Any:
-        self._kvs.put_bytes(key, dumps_for_all(value))
+        put_pieces(self._kvs, key, pieces_for_all(value))
         return True
 
     def read(self, key: str) -> Any:
@@ -83,7 +81,7 @@ class UserLibrary:
         lattice = self._cache.get_many({key: True}, are_inputs=False)[key]
         if lattice is None:
             raise KeyMissingError(f"the key-value store has no key {key!r}")
-        return self._cache.reveal(key, lattice, deserialize=True)
+        return self._cache.reveal(lattice, deserialize=True)
 
     def deployed(self, name: str) -> Any:
         """Return a callable that calls a function in its app; None if it is not deployed. DAGs use it."""

@@ -8,8 +8,7 @@ store's machine without a message (see `change_counters`). Anna can only answer 
 shared values, which never change, are not checked there, and with `kvs.cache_age_s` other values are checked
 only once in that time.
 
-A file has the value's object, pickled so that arrays need no copy. Only a call can unpickle the stored bytes
-for that. So the executor that fetches a value first leaves these bytes, in a *raw* file, for those that wait.
+The embedded store only names the version of a large value. The `Reader` finds that at the nearest place.
 """
 
 from __future__ import annotations
@@ -19,10 +18,15 @@ import copy
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeGuard
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from ray_sched.blobs import shared_files
+from ray_sched.blobs.copies import Copy, Source
 from ray_sched.blobs.machine_cache import MachineCache, mark_used
+from ray_sched.blobs.reader import NowhereError, Reader, Ref
+from ray_sched.blobs.shared_files import LARGE_BYTES, Content
+from ray_sched.blobs.transfers import Fetcher
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.runs.load import CacheLog
@@ -30,8 +34,9 @@ from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.lattices import LWW, Causal, Lattice, MultiCausal, Priority, SetLattice, SingleCausal
-from ray_sched.kvs.objects import object_in, payload_of
+from ray_sched.kvs.objects import object_in, open_left_out, payload_of
 from ray_sched.kvs.value_parts import PART_BYTES
+from ray_sched.serialization.values import from_stored_parts, stored_parts
 
 SMALL_BYTES: Final = 1 << 12
 FETCHED_ONCE_BYTES: Final = PART_BYTES
@@ -40,29 +45,23 @@ MAX_KEYS: Final = 10_000
 """For how many store keys each process remembers change counters."""
 MAX_PREPARED: Final = 8
 """The most files that are mapped before a call needs them."""
-MAX_OPENS: Final = 8
-"""How often a file is opened while other executors replace it. After that, it counts as missing."""
+AVOID_S: Final = 60.0
+"""A server that could not be reached is not tried again for this time. The store has each value, too."""
 
 
 class CachedValue:
-    """A value in a file of the machine's cache."""
+    """A large value in the form of a file: see `Kind.STORED`."""
 
-    def __init__(self, path: str) -> None:
-        """Map the file of a value. Raises FileNotFoundError."""
-        self._content = shared_files.Content(path)
+    def __init__(self, content: Content, *, was_fetched: bool = False) -> None:
+        self._parts = content.parts
         self._is_loaded = False
-        self.version: int = self._content.note
-        self.size_bytes = len(self._content.whole)
-        self.is_raw = not self._content.parts[0]
-        """True if the file has no pickle, but the stored bytes as its second part."""
-
-    def as_found(self) -> LWW | CachedValue:
-        """Return the value as `ValueCache.get_many` does: a raw file as the lattice that it came from."""
-        return LWW(0, bytes(self._content.parts[1]), self.version) if self.is_raw else self
+        self.was_fetched = was_fetched
+        self.version: int = content.note
+        self.size_bytes = sum(map(len, content.parts))
 
     def load(self) -> Any:
         """Return the object. The caller may change it, so each one gets an object of its own."""
-        loaded = self._content.load()
+        loaded = from_stored_parts(self._parts)
         if self._is_loaded:  # both would use the memory of the file
             loaded = copy.deepcopy(loaded)
         self._is_loaded = True
@@ -89,6 +88,7 @@ class ValueCache:
     Args:
         max_age_s: How old a value may be.
         changes: That store's counters of changes.
+        offer: See `Reader`.
     """
 
     def __init__(
@@ -98,7 +98,10 @@ class ValueCache:
         max_age_s: float,
         changes: ChangeCounters,
         log: CacheLog | None = None,
+        fetcher: Fetcher | None = None,
+        offer: Callable[[Copy], Source | None] = lambda copy: None,
     ) -> None:
+        self._reader = Reader(fetcher or Fetcher(None), tuple, self._make_copy, AVOID_S, offer)
         self._log = log or CacheLog()
         self._kvs = kvs
         self._files = files
@@ -106,8 +109,6 @@ class ValueCache:
         self._checks = BoundedDict[str, _Check](MAX_KEYS)
         self._prepared: dict[str, CachedValue] = {}
         """Files that are mapped already, for the next call."""
-        self._read_s: dict[tuple[str, int], float] = {}
-        """How long each fetched lattice took to read, by its store key and `id`, until `reveal` uses it."""
         self._marks = BoundedDict[str, tuple[object, bool]](MAX_KEYS)
         self._max_age_s = max_age_s
 
@@ -130,7 +131,7 @@ class ValueCache:
                 continue
             cached = self._find(key, count) if may_be_cached else None
             if cached is not None and self._is_fresh(key, cached, count):
-                found[key] = cached.as_found()
+                found[key] = cached
             else:
                 copies[key] = cached
         if copies:
@@ -144,46 +145,67 @@ class ValueCache:
     ) -> dict[str, Lattice | CachedValue | None]:
         """Return the current value of each key: its copy if that is still valid, or else a fetched one."""
         found: dict[str, Lattice | CachedValue | None] = {}
-        fetched: dict[str, Lattice] = {}
         began = time.monotonic()
         versions = {key: cached.version if cached else 0 for key, cached in copies.items()}
-        for key, answer in self._kvs.get_changed(versions, FETCHED_ONCE_BYTES).items():
-            value: Lattice | CachedValue | None
+        answers = self._kvs.get_changed(versions, FETCHED_ONCE_BYTES)
+        sent_bytes = sum(size_of(each) for each in answers.values() if isinstance(each, Lattice))
+        byte_s = (time.monotonic() - began) / max(1, sent_bytes)
+        for key, answer in answers.items():
+            began, cached = time.monotonic(), copies[key]
             if not isinstance(answer, LeftOut):
-                value = answer
-            elif may_be_cached[key]:
-                value = self._copy_or_fetch(key, answer, copies[key])
-            else:
-                value = self._kvs.get(key)
-            if isinstance(value, CachedValue):
+                value: Lattice | CachedValue | None = answer
+                began -= 0.0 if answer is None else byte_s * size_of(answer)
+            elif cached is not None and cached.version == answer.version:
                 mark_used(self._files.path_of(key))  # for `_is_fresh`
-                found[key] = value.as_found()
-                continue
+                value = cached
+            else:
+                value = self._fetch(key, answer) if may_be_cached[key] else self._kvs.get(key)
+            if may_be_cached[key] and isinstance(value, LWW) and value.size >= LARGE_BYTES:
+                value = self._keep(key, value)
+            if value is not None:
+                self._log_fetch(key, value, time.monotonic() - began, is_input=are_inputs)
             found[key] = value
-            if value is not None and (are_inputs or size_of(value) >= shared_files.LARGE_BYTES):
-                fetched[key] = value
-        if fetched:
-            self._split_read_time(fetched, time.monotonic() - began)
         return found
 
-    def _copy_or_fetch(
-        self, key: str, current: LeftOut, cached: CachedValue | None
-    ) -> Lattice | CachedValue | None:
-        """Return the machine's copy of the current version. If there is none, fetch the value for all."""
-        if cached is not None and cached.version == current.version:
-            return cached
-        if not self._files.can_hold(key, current.size):
+    def _log_fetch(self, key: str, value: Lattice | CachedValue, fetch_s: float, *, is_input: bool) -> None:
+        if isinstance(value, CachedValue) and not value.was_fetched:
+            return
+        size = size_of(value)
+        if is_input or size >= LARGE_BYTES:
+            is_cached = isinstance(value, CachedValue) and os.path.exists(self._files.path_of(key))
+            self._log.fetched(key, fetch_s, is_cached=is_cached, size=size)
+        if size >= LARGE_BYTES:
+            self._log.count_miss(size)
+
+    def _fetch(self, key: str, current: LeftOut) -> Lattice | CachedValue | None:
+        """Return the version that the store has named, or a later one."""
+        try:
+            opened = open_left_out(self._kvs, key, current, self._reader)
+        except NowhereError:
             return self._kvs.get(key)
-        with contextlib.ExitStack() as lock:
-            with contextlib.suppress(OSError):  # without shared memory, each executor fetches its own copy
-                lock.enter_context(self._files.fetching(key))
-            cached = self._open(key)
-            if cached is not None and cached.version == current.version:
-                return cached
-            lattice = self._kvs.get(key)
-            if isinstance(lattice, LWW):
-                self._files.add(key, [memoryview(b""), memoryview(lattice.value)], lattice.version)
-            return lattice
+        path = opened.content.path
+        if path and path != self._files.path_of(key) and self._files.can_hold(key, current.size):
+            with contextlib.suppress(OSError):  # the store has just removed its file
+                self._files.link(key, path)
+        return CachedValue(opened.content, was_fetched=opened.was_fetched)
+
+    def _make_copy(self, ref: Ref, write: Callable[[int], None]) -> Content | None:
+        """Let one executor of this machine fetch a value, while the others wait."""
+        if not self._files.can_hold(ref.key, ref.size):
+            return None
+        with self._files.fetching(ref.key):
+            with contextlib.suppress(FileNotFoundError):
+                if (content := Content(self._files.path_of(ref.key))).note == ref.version:
+                    return content
+            return self._files.add(ref.key, write)
+
+    def _keep(self, key: str, lattice: LWW) -> LWW | CachedValue:
+        """Cache a value that the store has sent with its answer, if there is space."""
+        if self._files.can_hold(key, lattice.size):
+            write = partial(shared_files.write_parts, parts=stored_parts(lattice.value), note=lattice.version)
+            with contextlib.suppress(OSError):
+                return CachedValue(self._files.add(key, write), was_fetched=True)
+        return lattice
 
     def _note_check(self, key: str, count: Count | None, value: Lattice | CachedValue | None) -> None:
         """Remember a value's version. `count` must have been read before the store was asked."""
@@ -192,15 +214,6 @@ class ValueCache:
             self._checks[key] = _Check(count, value.version, small)
         else:
             self._checks.pop(key, None)
-
-    def _split_read_time(self, fetched: Mapping[str, Lattice], read_s: float) -> None:
-        """Divide the time of one request among its values, by their sizes."""
-        if len(self._read_s) > MAX_KEYS:  # a call that fails does not reveal its values
-            self._read_s.clear()
-        sizes = {key: max(1, size_of(lattice)) for key, lattice in fetched.items()}
-        byte_s = read_s / sum(sizes.values())
-        for key, lattice in fetched.items():
-            self._read_s[key, id(lattice)] = byte_s * sizes[key]
 
     def prepare(self, keys: Sequence[str]) -> None:
         """Map the files of these store keys now, so that the next call with them need not wait for that."""
@@ -214,43 +227,21 @@ class ValueCache:
 
     def reveal(
         self,
-        key: str,
         lattice: Lattice | CachedValue,
         deserialize: bool,
         as_cloudburst: bool = False,
         load: Callable[[Lattice | CachedValue], Any] = load_object,
     ) -> Any:
-        """Return the object in a key's lattice and `keep` it, or return its bytes. A set is a sorted list.
+        """Return the object in a key's lattice, or its bytes. A set is a sorted list.
 
         With `as_cloudburst`, the bytes of an unordered set are a Python set.
         Raises BadMessageError if a value does not load.
         """
-        if isinstance(lattice, CachedValue):
+        if not isinstance(lattice, CachedValue):
+            return load(lattice) if deserialize else _bytes_in(lattice, as_cloudburst)
+        if not lattice.was_fetched:
             self._log.count_hit()
-            return load(lattice)
-        began = time.monotonic()
-        obj = load(lattice) if deserialize else _bytes_in(lattice, as_cloudburst)
-        is_cached = deserialize and self.keep(key, lattice, obj)
-        if (read_s := self._read_s.pop((key, id(lattice)), None)) is not None:
-            self._log.fetched(key, read_s + time.monotonic() - began, is_cached=is_cached)
-            if (size := size_of(lattice)) >= shared_files.LARGE_BYTES:
-                self._log.count_miss(size)
-        return obj
-
-    def keep(self, key: str, lattice: Lattice, obj: Any) -> bool:
-        """Cache the object that was read from a lattice, if it is large. Return whether it was cached."""
-        if not self.can_keep(lattice, key):
-            return False
-        cached = self._open(key)
-        if cached is not None and cached.version == lattice.version and not cached.is_raw:
-            return True  # another executor was faster
-        return self._files.add(key, shared_files.parts_of(obj, by_name=False), lattice.version)
-
-    def can_keep(self, lattice: Lattice, key: str) -> TypeGuard[LWW]:
-        """Return whether the node's cache takes a value of this type and size."""
-        if not isinstance(lattice, LWW) or len(lattice.value) < shared_files.LARGE_BYTES:
-            return False
-        return self._files.can_hold(key, len(lattice.value))
+        return load(lattice)
 
     def is_marked(self, key: str) -> bool:
         """Return whether a store key has a non-empty value.
@@ -276,18 +267,12 @@ class ValueCache:
 
     def _open(self, key: str) -> CachedValue | None:
         path = self._files.path_of(key)
-        for _ in range(MAX_OPENS):
-            if not os.path.exists(path):
-                break
-            try:
-                value = CachedValue(path)
-                mark_used(path, keeps_age=True)  # `_is_fresh` reads the age
-            except FileNotFoundError:  # another executor has just replaced or evicted the file
-                continue
-            except (OSError, ValueError):
-                break
-            return value
-        return None
+        try:
+            value = CachedValue(Content(path))
+        except (OSError, ValueError):
+            return None
+        mark_used(path, keeps_age=True)  # `_is_fresh` reads the age
+        return value
 
     def _is_fresh(self, key: str, cached: CachedValue, count: Count | None) -> bool:
         """Return whether a copy may be used without asking the store. `count` is the key's present one."""

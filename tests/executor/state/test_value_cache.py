@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
-import shutil
 import subprocess
 import sys
 import threading
@@ -27,7 +25,7 @@ from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.transfers import Downloads
-from ray_sched.serialization.values import dumps
+from ray_sched.serialization.values import dumps, dumps_for_all
 from tests.addresses import module_addresses
 from tests.waiting import WAIT_S
 from tests.wire.fakes import FakeAnna, Pusher
@@ -48,12 +46,12 @@ class Reader:
         self.cache = ValueCache(kvs, self.files, max_age_s, ChangeCounters(changes), self.log)
 
     def read(self, key: str) -> tuple[Any, bool]:
-        """Return the value, and whether it came from the cache's files."""
+        """Return the value, and whether the node had it."""
         lattice = self.cache.get_many({key: True})[key]
         assert lattice is not None
-        value = self.cache.reveal(key, lattice, True)
+        value = self.cache.reveal(lattice, True)
         self.cache.prepare([key])
-        return value, isinstance(lattice, CachedValue)
+        return value, isinstance(lattice, CachedValue) and not lattice.was_fetched
 
     def events(self) -> list[tuple[str, str]]:
         names = {(True, True): "cached", (True, False): "fetched", (False, False): "evicted"}
@@ -126,31 +124,13 @@ def test_executors_that_need_a_value_at_once_fetch_one_copy(
     assert sum(each.log.counts["cache_misses"] for each in readers) == 2
 
 
-def test_a_file_that_is_replaced_while_it_is_opened_causes_no_second_fetch(
-    kvs: KvsClient, parts_sent: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    kvs.put_bytes("key", dumps(LARGE))
-    reader = Reader(kvs)
-    reader.cache.get_many({"key": True})
-    path, flock, replacements = reader.files.path_of("key"), fcntl.flock, iter(range(2))
-
-    def replace_and_lock(file: Any, operation: int) -> None:
-        if operation == fcntl.LOCK_SH and next(replacements, None) is not None:
-            os.rename(shutil.copy(path, f"{path}.new"), path)
-        flock(file, operation)
-
-    monkeypatch.setattr(fcntl, "flock", replace_and_lock)
-    reader.read("key")
-    assert sum(parts_sent) == len(dumps(LARGE))
-
-
 def test_a_value_that_no_call_has_unpickled_is_cached_all_the_same(
     kvs: KvsClient, parts_sent: list[int]
 ) -> None:
     kvs.put_bytes("key", dumps(LARGE))
     Reader(kvs).cache.get_many({"key": True})  # its call waits for another key
     reader = Reader(kvs)
-    assert [reader.read("key")[1] for _ in range(2)] == [False, True]
+    assert [reader.read("key")[1] for _ in range(2)] == [True, True]
     assert sum(parts_sent) == len(dumps(LARGE))
 
 
@@ -206,16 +186,16 @@ def test_a_large_value_in_an_anna_may_have_a_successor_with_the_same_timestamp()
 def test_an_executor_that_caches_an_old_value_late_does_not_replace_the_new_one(kvs: KvsClient) -> None:
     one, slow = Reader(kvs), Reader(kvs)
     kvs.put_bytes("key", dumps(LARGE))
-    old = slow.cache.get_many({"key": True})["key"]
+    old = kvs.get("key")
     kvs.put_bytes("key", dumps(LARGE + 1))
     one.read("key")
-    slow.cache.keep("key", old, LARGE)
+    slow.cache._keep("key", old)
     assert one.read("key")[0][0] == 1
 
 
 def test_each_argument_has_memory_of_its_own(kvs: KvsClient) -> None:
     reader = Reader(kvs)
-    kvs.put_bytes("key", dumps(LARGE))
+    kvs.put_bytes("key", dumps_for_all(LARGE))
     reader.read("key")
     cached = reader.cache.get_many({"key": True})["key"]
     assert isinstance(cached, CachedValue)

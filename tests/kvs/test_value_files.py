@@ -1,0 +1,165 @@
+"""Large stored values in shared memory: who reads them where, and what outlives what."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from ray_sched.blobs import transfers
+from ray_sched.blobs.machine_cache import MachineCache
+from ray_sched.blobs.transfers import BlobServer, Fetcher
+from ray_sched.errors import KvsError
+from ray_sched.executor.state.value_cache import ValueCache, load_object
+from ray_sched.kvs import objects, value_files
+from ray_sched.kvs.change_counters import ChangeCounters
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.objects import put_pieces
+from ray_sched.kvs.server import KvsServer
+from ray_sched.kvs.store import Store
+from ray_sched.kvs.transfers import Downloads
+from ray_sched.kvs.value_files import ValueFiles, folder_of
+from ray_sched.serialization.values import loads, pieces_for_all
+from tests.addresses import module_addresses
+from tests.blobs.files import nothing
+from tests.waiting import WAIT_S, eventually
+
+IP, *NODES = module_addresses(__name__, 6)
+COUNT = 600_000
+
+
+class Group:
+    """A store, and nodes that each have a cache and a server."""
+
+    def __init__(self, stack: ExitStack, path: Path, *, is_temporary: bool) -> None:
+        self._stack, self._path, self.is_temporary = stack, path, is_temporary
+        self._running = stack.enter_context(ExitStack())
+        self.restart()
+        stack.callback(self.files.clear)
+        self.kvs = stack.enter_context(KvsClient(IP, IP, timeout_s=WAIT_S))
+
+    def restart(self, max_bytes: int = 1 << 30) -> None:
+        self._running.close()
+        self.files = ValueFiles(IP, are_only_copies=self.is_temporary)
+        if not self.is_temporary:
+            self.files.clear()
+        store = Store(str(self._path), scratch=self.is_temporary, max_bytes=max_bytes, files=self.files)
+        self._running.callback(store.close)
+        server = KvsServer(IP, store)
+        server.start()
+        self._running.callback(server.stop)
+
+    def node(self, ip: str) -> ValueCache:
+        files = MachineCache(ip, 1 << 30)
+        self._stack.callback(files.clear)
+        server = self._stack.enter_context(closing(BlobServer(ip, None, nothing)))
+        fetcher = self._stack.enter_context(closing(Fetcher(None)))
+        return ValueCache(self.kvs, files, 0.0, ChangeCounters(ip), None, fetcher, server.offer)
+
+    def put(self, number: int, key: str = "key") -> None:
+        put_pieces(self.kvs, key, pieces_for_all(np.full(COUNT, number)))
+
+    def stored(self, key: str = "key") -> list[int]:
+        """Return the numbers in a value, which is read without any file."""
+        return [*np.unique(loads(self.kvs.get_bytes(key)))]
+
+
+def read(node: ValueCache) -> Any:
+    return load_object(node.get_many({"key": True})["key"])
+
+
+@pytest.fixture(params=[True, False], ids=["temporary", "persistent"])
+def group(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Group]:
+    with ExitStack() as stack:
+        yield Group(stack, tmp_path / "store.db", is_temporary=request.param)
+
+
+def test_readers_get_the_current_value_and_a_private_copy_without_parts(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(Downloads, "part")
+    here, *others = map(group.node, NODES)
+    kept = []
+    for number in range(4):  # later values reuse the files of earlier ones
+        group.put(number)
+        kept.append(read(here))
+        with monkeypatch.context() as elsewhere:
+            elsewhere.setattr(objects, "_is_near", lambda kvs: False)
+            for node in here, *others, here, *others:
+                values = read(node)
+                assert (values == number).all()
+                values[:] = -1
+    assert [[*np.unique(each)] for each in kept] == [[0], [1], [2], [3]]
+    group.kvs.remove("key")
+    assert here.get_many({"key": True}) == {"key": None}
+    eventually(lambda: not os.listdir(folder_of(IP)), "the files are removed")
+
+
+@pytest.mark.parametrize("has_file", [True, False])
+@pytest.mark.parametrize("after_ranges", [1, 7, 12])
+def test_a_key_that_is_overwritten_during_its_broadcast_gives_whole_values(
+    group: Group, monkeypatch: pytest.MonkeyPatch, after_ranges: int, has_file: bool
+) -> None:
+    def overwrite_and_request(*args: Any) -> bytes:
+        requests.append(args)
+        if len(requests) == after_ranges:
+            group.put(2)
+            eventually(lambda: not group.files.contents.keys() & old, "the old file is removed")
+        return request(*args)
+
+    requests: list[Any] = []
+    request = transfers._request
+    if has_file:
+        group.put(1)
+    monkeypatch.setattr(objects, "_is_near", lambda kvs: False)
+    if not has_file:
+        group.put(1)
+    old = {*group.files.contents}
+    monkeypatch.setattr(transfers, "RANGE_BYTES", 1_000_000)
+    monkeypatch.setattr(transfers, "_request", overwrite_and_request)
+    nodes = [*map(group.node, NODES)]
+    for node in nodes:
+        allowed = ([2],) if len(requests) >= after_ranges else ([1], [2])
+        assert [*np.unique(read(node))] in allowed
+    assert all((read(node) == 2).all() for node in nodes)
+
+
+def test_values_outlive_the_process_of_the_store_and_a_logout(group: Group) -> None:
+    group.put(1)
+    group.restart()
+    group.put(2, "other")
+    assert (group.stored(), group.stored("other")) == ([1], [2])
+    shutil.rmtree(folder_of(IP))
+    assert group.stored() == [*np.unique(read(group.node(NODES[0])))] == [1]
+
+
+@pytest.mark.parametrize("group", [True], indirect=True)
+def test_a_value_that_is_lost_with_both_the_process_and_its_file_is_missing(group: Group) -> None:
+    group.put(1)
+    shutil.rmtree(folder_of(IP))
+    group.restart()
+    assert group.kvs.get("key") is None
+
+
+def test_values_beyond_the_limit_of_the_files_are_stored_in_parts(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(value_files, "MAX_BYTES", 20 * COUNT)
+    for number in range(4):
+        group.put(number, str(number))
+    assert len(os.listdir(folder_of(IP))) == 2
+    assert [group.stored(str(number)) for number in range(4)] == [[0], [1], [2], [3]]
+
+
+@pytest.mark.parametrize("group", [True], indirect=True)
+def test_a_file_counts_against_the_limit_of_a_temporary_store(group: Group) -> None:
+    group.restart(max_bytes=COUNT)
+    with pytest.raises(KvsError, match="full"):
+        group.put(1)
+    eventually(lambda: not os.listdir(folder_of(IP)), "the file is removed")
