@@ -95,6 +95,7 @@ class Reader:
             value gets no file. It raises OSError if there is no space.
         avoid_s: Time for which a server that could not be reached is not asked again.
         offer: Serves a copy to other machines, and returns where they find it.
+        origins_of: Returns the servers that know the other readers of a store key.
     """
 
     def __init__(
@@ -104,7 +105,9 @@ class Reader:
         make_copy: Callable[[Ref, Callable[[int], None]], Content | None] = lambda ref, write: None,
         avoid_s: float = 0.0,
         offer: Callable[[Copy], Source | None] = lambda copy: None,
+        origins_of: Callable[[str], Sequence[str]] = lambda key: (),
     ) -> None:
+        self._origins_of = origins_of
         self._offer = offer
         self._fetcher = fetcher
         self._folders = folders
@@ -161,7 +164,8 @@ class Reader:
             shared_files.write_at(file, chunk, at)
             copy.on_written(file, at + len(chunk), size)
 
-        sources = deque(Source(origin, ref.name) for origin in ref.origins)
+        origins = self._origins_of(ref.key) if ref.key and not ref.origins else ref.origins
+        sources = deque(Source(origin, ref.name) for origin in origins)
         own = self._offer(copy) if sources else None
         while sources:
             source = sources.popleft()

@@ -8,14 +8,19 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from ray_sched.blobs import transfers
 from ray_sched.blobs.machine_cache import MachineCache
+from ray_sched.blobs.reader import Kind, Ref
 from ray_sched.blobs.transfers import BlobServer, Fetcher
+from ray_sched.config import Config
+from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.errors import KvsError
+from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.value_cache import ValueCache, load_object
 from ray_sched.kvs import objects, value_files
 from ray_sched.kvs.change_counters import ChangeCounters
@@ -128,6 +133,21 @@ def test_a_key_that_is_overwritten_during_its_broadcast_gives_whole_values(
         allowed = ([2],) if len(requests) >= after_ranges else ([1], [2])
         assert [*np.unique(read(node))] in allowed
     assert all((read(node) == 2).all() for node in nodes)
+
+
+def test_only_two_nodes_read_a_large_variable_from_the_store(
+    group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reads, content = [], os.urandom(8 * COUNT)
+    group.kvs.put_bytes("key", content)
+    monkeypatch.setattr(group.kvs, "get_bytes", lambda key: reads.append(key) or content)
+    config = Config().replace(**{"executor.runtime_dir": str(tmp_path)})
+    with ExitStack() as stack:
+        for ip in NODES:
+            base = Mock(config=config, ip=ip, tid=0, keys=None, kvs=group.kvs, load=ExecutorLoad())
+            blobs = stack.enter_context(closing(MachineBlobs(base, print)))
+            assert blobs.open(Ref(Kind.VARIABLE, "variable", key="key")).parts == [content]
+    assert len(reads) == 2
 
 
 def test_values_outlive_the_process_of_the_store_and_a_logout(group: Group) -> None:

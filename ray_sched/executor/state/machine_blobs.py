@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final
 
 from ray_sched.blobs import shared_files
-from ray_sched.blobs.copies import Copy, Source
+from ray_sched.blobs.copies import SPREAD_BYTES, Copy, Source
 from ray_sched.blobs.machine_cache import MachineCache
 from ray_sched.blobs.reader import Kind, NowhereError, Opened, Reader, Ref
 from ray_sched.blobs.result_folder import ResultFolder
@@ -28,6 +28,7 @@ from ray_sched.errors import KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.process.memory_guard import usable_memory
 from ray_sched.journal.runtime_folder import make_again, runtime_folder
+from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.lattices import parse_lattice
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -52,7 +53,9 @@ class MachineBlobs:
         self.log = base.load.cache
         self.cache = MachineCache(ip, config.executor.cache_bytes, self.log.evicted)
         self.fetcher = Fetcher(base.keys)
-        self._reader = Reader(self.fetcher, self._folders, self._make_copy, offer=self.offer)
+        self._reader = Reader(
+            self.fetcher, self._folders, self._make_copy, offer=self.offer, origins_of=self._origins_of
+        )
         self._ip = ip
         self._kvs = base.kvs
         self._on_kept = on_kept
@@ -123,6 +126,15 @@ class MachineBlobs:
 
     def _folders(self) -> list[ResultFolder]:
         return [self._folder()] if self.origin else []
+
+    def _origins_of(self, key: str) -> list[str]:
+        """Return the embedded store's server of files, if a value is worth a tree of copies."""
+        found = self._kvs.get_changed({key: 0}, 1)[key] if self.keeps_copies else None
+        return (
+            [found.origin]
+            if isinstance(found, LeftOut) and found.origin and found.size >= SPREAD_BYTES
+            else []
+        )
 
     def offer(self, copy: Copy) -> Source | None:
         """Serve a copy to other machines, and return where they find it; None without a server."""
