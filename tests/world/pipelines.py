@@ -14,7 +14,6 @@ from tests.world.group import Group
 from tests.world.messages import CLIENT
 
 SIZE = 50_000_000
-"""Moving so many bytes takes a second."""
 
 
 def ip(tid: int) -> str:

@@ -23,8 +23,8 @@ NOTE_S: Final = 15.0
 """How long a note counts. A list that is published after the note arrives within this time."""
 UNKNOWN_MISS_S: Final = 1e-6
 """The assumed fetch time of an unmeasured input. It breaks ties between nodes, but makes no call wait."""
-FIRST_BYTES_PER_S: Final = 50e6
-"""The speed of fetches until one is measured: that of one transfer on a busy link of 1 Gbit/s."""
+FIRST_BYTES_PER_S: Final = 125e6
+"""The speed of fetches until one is measured: that of a link of 1 Gbit/s."""
 MEASURED_BYTES: Final = 1 << 22
 """A smaller fetch takes mostly round trips, and does not count for the speed."""
 NEW_WEIGHT: Final = 0.25

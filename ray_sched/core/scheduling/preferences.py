@@ -10,7 +10,7 @@ from typing import Final
 
 from ray_sched import policy
 from ray_sched.core.bounded_dict import BoundedDict
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.states import Sent
 from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.executors.executor import Address, Executor
@@ -22,8 +22,6 @@ from ray_sched.core.values.inputs import Inputs
 from ray_sched.core.values.references import input_keys
 from ray_sched.wire import blocks
 
-BYTES_PER_S: Final = 50e6
-"""The speed at which a large result is moved: that of one transfer on a busy link of 1 Gbit/s."""
 MAX_FAILED_CALLS: Final = 100_000
 MAX_FAILURES: Final = 8
 """How many of a call's latest failures are remembered."""
@@ -57,8 +55,19 @@ class Preferences:
         return (*keys, *self._inputs.stored_keys(call)) if call.inputs else keys
 
     def results_of(self, call: Call) -> list[policy.Input]:
-        blobs = self._inputs.large(call)
-        return [policy.Input(each.name, (*each.machines,), each.size / BYTES_PER_S) for each in blobs]
+        """Return a call's large results.
+
+        One fetch serves all calls that wait for a result. If their work takes longer than the fetch, another
+        node should help, so the call counts only its share of the fetch.
+        """
+        inputs, run_s = [], self._table.run_us.get(call.header.name, 0) / 1e6
+        for blob in self._inputs.large(call):
+            miss_s = self._table.cached_keys.fetch_s(blob.size)
+            readers = blob.call.holders.get(Holder.CALL, 1)
+            if (readers - 1) * run_s > miss_s * len(blob.machines):
+                miss_s /= readers
+            inputs.append(policy.Input(blob.name, (*blob.machines,), miss_s))
+        return inputs
 
     def failures_of(self, call: Call) -> tuple[Address, ...]:
         whole = self._dag_runs.whole(call)
