@@ -41,6 +41,7 @@ def actors(keys_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Itera
     config = Config(host=HOST).replace(
         **{
             "security.curve": str(keys_folder),
+            "kvs.path": str(tmp_path_factory.mktemp("store") / "store.db"),
             "executor.runtime_dir": str(tmp_path_factory.mktemp("runtime")),
         }
     )

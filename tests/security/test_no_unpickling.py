@@ -24,6 +24,7 @@ MAY_UNPICKLE = {
     "serialization/values.py": "defines it for executors and clients",
     "serialization/unpickling.py": "does it for values.py",
     "serialization/arrow_arrays.py": "does it for the objects in arrays, for values.py",
+    "serialization/stored_form.py": "does it for stored values with large arrays, for values.py",
     "serialization/small_values.py": "does what values.py does, for the items of a map",
     "pickling.py": "only pickles",
     "serialization/arrays.py": "only pickles",
