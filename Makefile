@@ -117,16 +117,18 @@ test-cluster: $(VENV)/.installed-dev $(FOR_MACHINES) $(if $(QUICK),,$(FOR_KUBERN
 	$(BIN)/python -m pytest $(PLUGINS) --timeout=1200 -m "$(if $(QUICK),not nightly)" $(CLUSTER_TESTS) $(ARGS)
 
 # What depends on the version of Python or of a library: pickles, captured code, the executor, the web server,
-# Django, Dask and joblib. The tests in `programs` share one real group.
+# thread counts, spans, autoscalers, Django, Dask and joblib. The tests in `programs` share one real group.
 VERSION_TESTS := tests/serialization tests/code tests/executor/run tests/executor/code tests/web \
 	tests/client/test_versions.py tests/core/jobs tests/kvs/test_client.py tests/cli/test_arguments.py \
+	$(addprefix tests/executor/,$(addsuffix .py,test_spans process/test_call_settings process/test_thread_settings)) \
+	tests/deploy/test_autoscaler.py \
 	$(addprefix tests/wire/test_,$(addsuffix .py,channels local_channels ports vectors)) \
 	$(addprefix tests/programs/test_,$(addsuffix .py,kinds_of_code modules dask joblib frameworks pytest_plugin))
 
 # $(call test-versions,ENVIRONMENT) installs the wheel, and runs the tests in a folder without the package's source.
 define test-versions
 	$(call pip,$(1),install --quiet --force-reinstall --no-deps --no-index $(WHEEL)/*.whl)
-	rm -rf $(1)/work && mkdir $(1)/work && cp -r tests benchmarks docs examples requirements pyproject.toml $(1)/work
+	rm -rf $(1)/work && mkdir $(1)/work && cp -r tests benchmarks docs examples requirements deploy cluster.yaml pyproject.toml $(1)/work
 	$(1)/bin/python --version
 	cd $(1)/work && ../bin/python -m pytest $(PARALLEL) -W ignore::ResourceWarning $(or $(ARGS),-m "$(FAST)" $(VERSION_TESTS))
 endef
