@@ -74,7 +74,7 @@ class _Streak:
     proof: int = 0
     """The good runs in a row of peers, of calls that they got during the suspicion."""
     rounds: int = 0
-    """The bad runs that have followed a good run of a peer."""
+    """The trials that have followed a good run of a peer."""
     lost_s: float = 0.0
     """How much longer than usual the last slow run took."""
     excused_at: float = 0.0
@@ -95,12 +95,14 @@ class _Streak:
 
     def excuses(self, call: Call, now: float) -> bool:
         """Return whether a bad run does not count: its call was already waiting when rule 2 last applied."""
-        return call.came_at <= self.excused_at and now < self.excused_until
+        return call.came_at < self.excused_at and now < self.excused_until
 
     def trial_at(self) -> float:
         backoff_s = BACKOFF_FACTOR * (self.tried_at - self.since)
         if not self.shown:
             return self.tried_at + max(backoff_s, PATIENCE_S)
+        if not self.rounds:  # the inputs may have changed since the streak began
+            return self.tried_at
         return self.tried_at + min(backoff_s, MAX_BACKOFF_S if self.shown >= MANY_RUNS else math.inf)
 
 
@@ -140,7 +142,7 @@ class _Streaks(dict[Address, _Streak]):
 
     def _fail_alone(self, node: list[Address], executors: int, call: Call) -> bool:
         """Return whether a whole node has streaks, while most other executors have no recent one."""
-        others = sum(each.tried_at >= call.came_at for key, each in self.items() if key not in node)
+        others = sum(each.tried_at > call.came_at for key, each in self.items() if key not in node)
         return all(each in self for each in node) and 2 * others <= executors - len(node)
 
     def keep_to_half(self, executors: int) -> None:
@@ -197,7 +199,7 @@ class ExecutorHealth:
             function.slow.on_bad(address, call, self._table.nodes[executor.kind], now)
         else:
             function.slow.on_good(address, call)
-        if seconds is not None and (streak := function.slow.get(address)):
+        if seconds is not None and (streak := function.slow.get(address)) and streak.length:
             streak.lost_s = seconds - usual_s
         elif seconds is not None:
             function.times_s.append((address, seconds))

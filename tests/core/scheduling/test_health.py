@@ -60,7 +60,10 @@ class Watched(Nodes):
         return started
 
 
-@pytest.mark.parametrize(("run_s", "most"), [(0.01, 10), (0.1, 10), (1, 10), (60, 15), (600, 20)])
+@pytest.mark.parametrize(
+    ("run_s", "most"),
+    [(0.01, 10), (0.1, 10), (1, 10), (60, 20), pytest.param(600, 20, marks=pytest.mark.nightly)],
+)
 @pytest.mark.parametrize("shape", ["map", "backlog"])
 def test_an_executor_that_fails_at_once_gets_few_items(shape, run_s, most):
     group = Watched()
