@@ -8,8 +8,8 @@ runs from WfInstances (WfCommons project, doi:10.5281/zenodo.12510982, LGPL-3.0)
 
 The sleeps are scaled so that the lower bound of each makespan is `--seconds`. The *model* has no overhead,
 and starts the ready task with the longest remaining path, by the mean time of each function. A first run lets
-both schedulers learn these times. The later runs may take 1.08 times the model's makespan on average, and no
-longer than with Dask. Each row ends with the machine's load average.
+both schedulers learn these times, and may take 1.1 times the model's makespan on average. The later runs may
+take 1.08 times as long, and no longer than with Dask. Each row ends with the machine's load average.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from benchmarks.scheduler import Scheduler
 IP: Final = "127.0.13.7"
 EXECUTORS: Final = 6
 MODEL_LIMIT: Final = 1.08
+FIRST_LIMIT: Final = 1.1
 
 
 class Task(NamedTuple):
@@ -111,25 +112,27 @@ def as_graph_s(scheduler: Any, names: dict[int, str], tasks: list[Task]) -> floa
     return time.perf_counter() - began
 
 
-def compare(file: Path, client: ray_sched.Client, rival: Any, options: argparse.Namespace) -> float:
-    """Print the row of a workflow, and return our makespan over the model's."""
+def compare(
+    file: Path, client: ray_sched.Client, rival: Any, options: argparse.Namespace
+) -> tuple[float, float]:
+    """Print the row of a workflow. Return our makespan over the model's, in the first run and later."""
     tasks, workflow = read(file, options.seconds), file.stem.partition("-")[0]
     names = {task.function: f"{workflow}_step{task.function}" for task in tasks}
     ours: Callable[[], float] = partial(as_graph_s, client, names, tasks)
     if not options.as_dask_graph:
         functions = {number: client.function(sleeper(name), name=name) for number, name in names.items()}
         ours = partial(as_futures_s, functions, tasks)
-    first, *later = [(ours(), as_graph_s(rival, names, tasks)) for _ in range(1 + options.rounds)]
-    ours_s = statistics.median([each for each, _ in later])
-    dask_s = statistics.median([each for _, each in later])
-    model = model_s(tasks)
-    print(
-        f"{workflow:<12} model {model:.2f} s, ours {ours_s:.2f} s (first run {first[0]:.2f} s), Dask "
-        f"{dask_s:.2f} s; times the model {ours_s / model:.3f}; "
-        f"{Check('times Dask', ours_s / dask_s, 1.0, at_least=False)}; load {os.getloadavg()[0]:.1f}",
-        flush=True,
-    )
-    return ours_s / model
+    model, first_s = model_s(tasks), ours()
+    row = f"{workflow:<12} model {model:.2f} s, first run {first_s:.2f} s"
+    ours_s = first_s
+    if options.rounds:
+        as_graph_s(rival, names, tasks)
+        later = [(ours(), as_graph_s(rival, names, tasks)) for _ in range(options.rounds)]
+        ours_s, dask_s = map(statistics.median, zip(*later, strict=True))
+        row += f", later {ours_s:.2f} s, Dask {dask_s:.2f} s; "
+        row += str(Check("times Dask", ours_s / dask_s, 1.0, at_least=False))
+    print(f"{row}; load {os.getloadavg()[0]:.1f}", flush=True)
+    return first_s / model, ours_s / model
 
 
 def main() -> None:
@@ -148,7 +151,10 @@ def main() -> None:
             group.await_executors(EXECUTORS)
             with ray_sched.connect(IP) as client, distributed.Client(host="127.0.0.1", **workers) as rival:
                 ratios = [compare(file, client, rival, options) for file in files]
-    print(Check("on average, times the model", statistics.mean(ratios), MODEL_LIMIT, at_least=False))
+    first, later = map(statistics.mean, zip(*ratios, strict=True))
+    print(Check("the first run on average, times the model", first, FIRST_LIMIT, at_least=False))
+    if options.rounds:
+        print(Check("later runs on average, times the model", later, MODEL_LIMIT, at_least=False))
 
 
 if __name__ == "__main__":

@@ -28,7 +28,6 @@ from tests.world.group import Group
 from tests.world.messages import arguments, header
 from tests.world.node import MEMORY_BYTES
 
-HEARTBEAT_S = 0.5
 BEFORE_WAIT_S = 0.001
 """The time between a function's nested calls and its report that it waits."""
 ITEM = arguments(1).SerializeToString()
@@ -103,6 +102,8 @@ def _held_by(tasks: Sequence[Task]) -> tuple[float, int]:
 class WorkingGroup(Group):
     """Programs are named by one letter. `kinds` has the kind of each executor, and a node has `per_node`."""
 
+    heartbeat_s = 0.5
+
     def __init__(
         self, kinds: Sequence[str] = ("cpu",) * 4, *dags: cb.Dag, per_node: int = 100, **settings: Any
     ) -> None:
@@ -119,7 +120,7 @@ class WorkingGroup(Group):
         self._changed: dict[Worker, None] = {}
         for tid, kind in enumerate(kinds):
             self.add_worker(tid, kind, f"10.0.0.{1 + tid // per_node}")
-        self.after(HEARTBEAT_S, self._heartbeat)
+        self.after(self.heartbeat_s, self._heartbeat)
 
     # --- programs ---
 
@@ -188,7 +189,7 @@ class WorkingGroup(Group):
         self.owner.tick(self.now)
         self.handler.jobs.tick(self.now)
         self._changed = dict.fromkeys(self.workers.values())
-        self.after(HEARTBEAT_S, self._heartbeat)
+        self.after(self.heartbeat_s, self._heartbeat)
 
     # --- executors ---
 
