@@ -146,8 +146,8 @@ class _Loop:
 
     def __init__(self, client: _Client, n_jobs: int) -> None:
         self._client = client
-        self._remote = lru_cache(MOST_FUNCTIONS)(client._remote)
-        """Returns a remote function. Only the first batch checks its variables for changes."""
+        self._remote = lru_cache(MOST_FUNCTIONS)(lambda run: client._remote(run).fixed(is_brief=False))
+        """Returns a remote function. As in a map, only the first batch checks the variables for changes."""
         # The group runs all batches that it has. So with more executors than `n_jobs`, none is sent ahead.
         self._most = n_jobs if n_jobs < _most_executors(client) else float("inf")
         self._waiting = deque[tuple[Any, Callback]]()

@@ -31,7 +31,7 @@ class PlayedClient:
 
     def _remote(self, function):
         self.checks += 1
-        return lambda batch: self._submit(partial(function, batch))
+        return SimpleNamespace(fixed=lambda is_brief: lambda batch: self._submit(partial(function, batch)))
 
     def _submit(self, batch):
         future = Future()
