@@ -48,8 +48,8 @@ def signature_of(function: Any, names: Mapping[str, Any] | None = None) -> str:
 
     It is a JSON object: `text`, as Python writes it; `doc`, the first paragraph of the docstring;
     `parameters`, each with `name`, `kind` (as `inspect.Parameter`), `required` and `schema`; the `result`'s
-    schema; the `definitions` to which schemas refer; and what the function `sends`, which older versions
-    did not write. A schema is empty if the type is not known. A class has `is_class`, too. If a
+    schema; the `definitions` to which schemas refer; and what the function `sends`, which a stored signature
+    may lack. A schema is empty if the type is not known. A class has `is_class`, too. If a
     decorator takes further arguments, `decorators_parameters` has their names. Functions without a signature
     have "".
 

@@ -47,6 +47,8 @@ PARTS: Final = "!"
 """A suffix of `Place.name`: the entry has `hash_of_parts` of an unsent value, after a `MEMBERS` mark."""
 OF_SCRIPT: Final = "~"
 """A suffix of `Place.name`: only the script's code names this variable. The entry is a `MEMBERS` mark."""
+IN_SCRIPT: Final = "__main__:"
+"""Precedes a name of the script that the version has. The entry is a `MEMBERS` mark."""
 
 MAX_BYTES: Final = 100_000_000
 MAX_PIECE_BYTES: Final = 2_000_000_000
@@ -198,6 +200,8 @@ class ModuleValues:
             if place.module not in warned and (parts := hash_of_parts(captured.variables[place])):
                 sent[place._replace(name=place.name + PARTS)] = MEMBERS + parts.encode()
         sent.update({place._replace(name=place.name + OF_SCRIPT): MEMBERS for place in self._of_script()})
+        in_script = [name for name, _ in captured.values if pickles and name.startswith(IN_SCRIPT)]
+        sent.update({Place.parse(name.partition("/")[0]): MEMBERS for name in sorted(in_script)})
         members: dict[Place, list[str]] = {owner: [] for owner in sorted(captured.owners)}
         for place in pickles:
             if place.owner:
@@ -227,6 +231,6 @@ class ModuleValues:
 
 
 def _set(pickled: bytes) -> None:
-    """Set the variables of an argument. The stored jobs of version 0.7 and earlier refer to this function."""
+    """Set the variables of an argument. Only stored jobs refer to this function: see `moved.py`."""
     if set_on_executor is not None:
         set_on_executor(pickle.loads(pickled))

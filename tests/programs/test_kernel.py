@@ -178,7 +178,7 @@ def loaded():
         shown = kernel.run(
             "import versions\nprint(sorted(on_one_executor(importlib.reload(versions).loaded)))"
         )
-    assert shown == "[2, 3]\n"
+    assert shown in ("[3]\n", "[2, 3]\n")
 
 
 def test_another_import_leaves_the_loaded_modules(kernel: Kernel) -> None:

@@ -22,6 +22,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from types import FunctionType, MethodType
 from typing import Any, Final
 
@@ -112,7 +113,7 @@ class _Loaded:
     checked_code: int = 0
     """What `code` was before it became `UNCHECKED`."""
 
-    @property
+    @cached_property
     def size_bytes(self) -> int:
         return len(self.body) + self.data_bytes
 
@@ -296,7 +297,9 @@ class Functions:
             del self._removed[name]
             self._unpinned_limit = min(self._unpinned_limit + 1, MAX_UNPINNED)
         has_old_modules = self._remove_old_versions(new)
-        replaced = [other for other, loaded in self._others.items() if loaded.is_replaced_by(new)]
+        candidates = self._others.items() if new.version and new.version.changes else ()
+        replaced = [other for other, loaded in candidates if loaded.is_replaced_by(new)]
+        has_old_modules |= any(self._others[other].program is not new.program for other in replaced)
         sizes = [self._others.pop(other).size_bytes for other in replaced]
         self._others[name] = new
         size = sum(loaded.size_bytes for loaded in self._others.values())
@@ -573,7 +576,7 @@ class Functions:
             return load()
         program.variables.set(variables, self._programs.check_variables)
         made = load()
-        program.variables.complete(variables, version.module_values if version else {})
+        program.variables.complete(variables, version or unpickling.Version())
         return made
 
 

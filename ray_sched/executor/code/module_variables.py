@@ -5,6 +5,9 @@ and what calls have made of them. A function whose variables agree with the epoc
 Any other function begins a new epoch: all variables are set anew, and all caches are cleared. The functions
 of an earlier epoch are loaded again, because their scripts may rely on its state.
 
+Versions of a script share the modules, but each has its own script variables. So a function also begins a new
+epoch if calls have left a state that spans both: a module's flag may say that the script's table is loaded.
+
 A variable keeps the object that the import has made if the program's value is equal to it. So sentinels keep
 their identity, and so do objects that other objects refer to. Afterwards, the definitions that have come with
 checksums are verified (see `code/changed_code.py`).
@@ -30,12 +33,14 @@ from ray_sched.code.captured import (
     is_code,
     is_setting,
     is_special,
+    members_of,
     objects_in,
     parts_of,
 )
 from ray_sched.code.changed_code import CODE, UNIT, behavior_of, checksum_of
 from ray_sched.code.hashes import hash_of, hash_of_parts, shortened
-from ray_sched.pickling import is_generic
+from ray_sched.code.large_variables import LARGE_BYTES
+from ray_sched.pickling import is_generic, is_script
 from ray_sched.runtime import program_warnings
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.own_modules import is_own
@@ -60,9 +65,14 @@ class SentVariables:
         self.stamps: dict[str, object] = {}
         self.checksums = {name: sent[name] for name in sent if name.endswith(f"{marks.CHECKSUM}/")}
         self.of_script = [Place.parse(name[:-1]) for name in sent if name.endswith(marks.OF_SCRIPT)]
+        self.in_script = [Place.parse(name).name for name in sent if name.startswith(marks.IN_SCRIPT)]
+        self.version = unpickling.Version()
+        self.script_checksums: dict[str, bytes] = {}
+        """What each of `in_script` had in the `version` before any call."""
         holders: dict[str, list[str]] = {}
         for name, value in sent.items():
-            if name not in self.checksums and not name.endswith(marks.OF_SCRIPT) and marks.GROUP not in name:
+            is_note = name.endswith(marks.OF_SCRIPT) or name.startswith(marks.IN_SCRIPT)
+            if name not in self.checksums and not is_note and marks.GROUP not in name:
                 home = value[1:].decode() if value[:1] == marks.SAME_AS else name
                 holders.setdefault(home, []).append(name)
         for home, names in holders.items():
@@ -90,8 +100,12 @@ class _Epoch:
     values: dict[str, _Set] = field(default_factory=dict)
     checksums: dict[Place, bytes] = field(default_factory=dict)
     """What the variables in `SentVariables.of_script` had before any call of a script."""
-    latest: object = None
-    """Stands for the function that has run last."""
+    initial: dict[str, bytes | None] = field(default_factory=dict)
+    """The checksum of each variable when it was set; None once calls have changed it."""
+    changed_by: dict[str, SentVariables] = field(default_factory=dict)
+    """For variables of the script: the last function that has changed its copy, and the modules, too."""
+    latest: SentVariables | None = None
+    """The function that has run last."""
 
 
 @dataclass(eq=False)
@@ -171,21 +185,25 @@ class ModuleVariables:
                     self._verify(place, value[1:].decode(), variables.sent)
             self._send_warnings()
 
-    def complete(self, variables: SentVariables, with_script: Mapping[str, Any]) -> None:
-        """Set the variables that have come in the function's pickle."""
+    def complete(self, variables: SentVariables, version: unpickling.Version) -> None:
+        """Set the variables that have come in the function's pickle, and note the state before any call."""
         epoch = self._epoch
         for home, names in variables.with_script.items():
             for name in filter(lambda name: name not in epoch.stamps, names):
-                self._replace(Place.parse(name), with_script[home])
+                self._replace(Place.parse(name), version.module_values[home])
                 epoch.stamps[name] = variables.stamps[name]
         for place in variables.of_script:
             epoch.checksums.setdefault(place, contents.checksum_of([_get(place)]))
+        if not self.is_fixed:
+            epoch.initial |= {name: _checksum_at(name) for name in variables.stamps.keys() - epoch.initial}
+            variables.script_checksums = _checksums_in(version, variables.in_script)
+        variables.version = version
         variables.epoch, epoch.latest = epoch, variables
 
     def add_to_latest(self, sent: Mapping[str, bytes], before_change: Callable[[], None]) -> None:
         """Set the variables of an old job's argument, beside those of its function."""
         latest = self._epoch.latest
-        own = latest.sent if isinstance(latest, SentVariables) and not latest.with_script else {}
+        own = latest.sent if latest is not None and not latest.with_script else {}
         merged = {
             **own,
             **{name: sent[name] for name in sent if not (marks.is_too_large(sent[name]) and name in own)},
@@ -214,7 +232,27 @@ class ModuleVariables:
             place in checksums and checksums[place] != contents.checksum_of([_get(place)])
             for place in variables.of_script
         )
-        return not self.is_fixed and any(changed)
+        return not self.is_fixed and (any(changed) or self._lacks_changes_in_script(variables))
+
+    def _lacks_changes_in_script(self, variables: SentVariables) -> bool:
+        """Return whether calls have changed a function's modules, and another version's script."""
+        latest, changed_by = self._epoch.latest, self._epoch.changed_by
+        if latest is not None and latest.in_script and self._have_changed(latest):
+            names = [name for name in latest.script_checksums if changed_by.get(name) is not latest]
+            for name, checksum in _checksums_in(latest.version, names).items():
+                if checksum != latest.script_checksums[name]:
+                    changed_by[name] = latest
+        is_outdated = any(changed_by.get(name, variables) is not variables for name in variables.in_script)
+        return is_outdated and self._have_changed(variables)
+
+    def _have_changed(self, variables: SentVariables) -> bool:
+        """Return whether calls have changed any of a function's variables in this epoch."""
+        initial = self._epoch.initial
+        for name in variables.stamps.keys() & initial.keys():
+            if initial[name] is None or initial[name] != _checksum_at(name):
+                initial[name] = None
+                return True
+        return False
 
     def _has_same_sharing(self, units: list[_Unit]) -> bool:
         """Return whether the variables that are set have objects in common exactly as these units say."""
@@ -364,6 +402,31 @@ def _is_data(holder: Any, name: str, value: Any) -> bool:
     if is_special(name) or is_code(value) or hasattr(type(value), "__get__"):
         return False
     return not isinstance(holder, type) or is_setting(holder, name, value)
+
+
+def _checksum_at(name: str) -> bytes:
+    """Return the checksum of a module's variable; for a class or function, that of its attributes' names."""
+    place = Place.parse(name)
+    with suppress(AttributeError):  # the file lacks it
+        if place.name:  # no flag is in a large array
+            return contents.checksum_of([_get(place)], max_buffer_bytes=LARGE_BYTES)
+        holder = _owner(place)
+        return repr([key for key, value in [*vars(holder).items()] if _is_data(holder, key, value)]).encode()
+    return b""
+
+
+def _checksums_in(version: unpickling.Version, names: list[str]) -> dict[str, bytes]:
+    """Return the checksums of some of the script's variables, with what their classes or functions hold."""
+    found = {**version.named}
+    for namespace in {id(each): each for each in version.namespaces.values() if is_script(each)}.values():
+        found.update(namespace)
+    return {name: contents.checksum_of([_state_of(found.get(name))]) for name in names}
+
+
+def _state_of(value: Any) -> Any:
+    if issubclass(type(value), type):
+        return {name: member for name, member in members_of(value).items() if _is_data(value, name, member)}
+    return parts_of(value) if type(value) is FunctionType else value
 
 
 def _objects_in(value: Any) -> dict[int, object]:

@@ -5,7 +5,7 @@ import os
 import uuid
 
 scale, products, ready = 1, {}, False
-listed = []
+listed, is_filled = [], False
 
 
 class Plugin:
@@ -17,6 +17,13 @@ def times(x):
     if x not in products:
         products[x] = x * scale
     return products[x]
+
+
+def fill_once(target):
+    global is_filled
+    if not is_filled:
+        target["tea"], is_filled = 3, True
+    return target["tea"]
 
 
 @functools.cache

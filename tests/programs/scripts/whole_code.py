@@ -201,6 +201,12 @@ def look_up(_):
 for offset in range(3):
     assert {*client.map(look_up, ITEMS)} == {offset}
 
+# %% a function of a module remembers that it has filled a variable of the script
+rates = {}
+for factor in 1, 2, 1:
+    assert {*client.map(lambda _: factor * plugins.fill_once(rates), ITEMS)} == {3 * factor}  # noqa: B023
+    assert {*client.map(lambda _: -plugins.fill_once(rates), ITEMS)} == {-3}
+
 # %% the check for changes never stops
 stock = dict.fromkeys(range(5000), 0)
 in_stock = client.function(lambda: stock[0])

@@ -36,6 +36,11 @@ class @Base:
         @registry[cls.title] = cls
         @listed.append(cls)
     def name(self): return "base"
+@done = set()
+def @once(key, function):
+    if key not in @done:
+        function()
+        @done.add(key)
 """
 HOLDERS = [
     ("@holder# = [$gamma]", "@holder#[0]"),
@@ -56,6 +61,7 @@ LOADERS = [
     "def @load#():\n global @ready#\n if not @ready#:\n  FILL\n  @ready# = True\n return READ",
     "def @load#():\n if not $flags#:\n  FILL\n  $flags#.append(1)\n return READ",
     "def @fill#(): FILL\n@fill# = functools.cache(@fill#)\ndef @load#():\n @fill#()\n return READ",
+    "def @load#():\n def fill(): FILL\n $once('@#', fill)\n return READ",
     "def @load#():\n if not hasattr(@Lazy#, 'loaded'):\n  FILL\n  @Lazy#.loaded = True\n return READ",
 ]
 
