@@ -55,8 +55,11 @@ def measure() -> int:
     return 0 if all(within) else 1
 
 
-if __name__ == "__main__":
-    if not __package__:
-        sys.exit(measure())
+def run_as_script() -> int:
+    """Run a copy of this file, and return its exit status."""
     with tempfile.TemporaryDirectory() as folder:
-        sys.exit(subprocess.call([sys.executable, shutil.copy(__file__, folder)], cwd=folder))
+        return subprocess.call([sys.executable, shutil.copy(__file__, folder)], cwd=folder)
+
+
+if __name__ == "__main__":
+    sys.exit(run_as_script() if __package__ else measure())

@@ -4,7 +4,7 @@
 
 The two versions take turns, and each goes first in half of the rounds. Only one group runs during a start.
 For the other rows, both groups run, and each gets a short burst of calls in its turn (`commit_program.py`).
-The joblib rows and the items of maps are compared with loky instead (`joblib_loops.py`, `map_items.py`).
+`joblib_loops.py`, `map_items.py` and `changed_globals.py` compare their rows with loky instead.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import Final
 
 import yaml
 
-from benchmarks import commit_program, joblib_loops, map_items
+from benchmarks import changed_globals, commit_program, joblib_loops, map_items
 from benchmarks.bench import Check, is_chosen
 from benchmarks.starts import SETTLE_S, cpu_s, memory_mb
 
@@ -130,6 +130,8 @@ def main() -> int:
         within.append(joblib_loops.run_as_script() == 0)
     if is_chosen("items", options.only):
         within.append(map_items.run_as_script() == 0)
+    if is_chosen("sweep", options.only):
+        within.append(changed_globals.run_as_script() == 0)
     print(f"load average: {os.getloadavg()[1]:.1f}")
     return 0 if all(within) else 1
 
