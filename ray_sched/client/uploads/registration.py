@@ -132,6 +132,7 @@ class Registration:
         self._client = client
         self.function = function
         self._public_name = public_name
+        self.is_private = public_name is None
         self._wrap = wrap
         self._kind = kind
         self._is_lasting = is_lasting
@@ -170,10 +171,6 @@ class Registration:
             self._calls_with_body -= 1
             self._client.register_program(self._message)
             return self._message.name, self._message.body
-
-    @property
-    def is_private(self) -> bool:
-        return self._public_name is None
 
     @property
     def snapshot(self) -> Snapshot:
@@ -270,8 +267,7 @@ class Registration:
         captured = self._captured or captured_with(self.function, self._code)
         snapshot = Snapshot(self._client, self.function, captured, self._captured or self._checked)
         met: list[Any] = []
-        is_private = self._public_name is None
-        is_brief = is_private and not self._is_lasting
+        is_brief = self.is_private and not self._is_lasting
         may_split = is_brief and self._client.peer.splits_code
         large: list[Piece] | None = [] if may_split else None
         self._is_pickling, self._building = True, snapshot
@@ -289,7 +285,7 @@ class Registration:
             )
         finally:
             self._is_pickling, self._building = False, None
-        message.kind, message.expires, self._large = self._kind, is_private, large or []
+        message.kind, message.expires, self._large = self._kind, self.is_private, large or []
         message.batch_size, message.batch_wait_s, message.replicas = self._settings[:3]
         if message.replicas and (left_out := sources.current().left_out):
             _warn_once(left_out[0], len(left_out))
@@ -300,7 +296,7 @@ class Registration:
             CALLS_WITH_BODY if is_small and not self._recursive_name else 0,
             0.0,
         )
-        if is_private:
+        if self.is_private:
             message.name = self._recursive_name or self._generated(title, hashlib.sha256(body).hexdigest())
         self._snapshot, self._captured = snapshot, None
         snapshot.pickled_code.update(met)

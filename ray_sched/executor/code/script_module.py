@@ -66,9 +66,15 @@ def _may_differ(version: Version, name: str, value: Any) -> bool:
     return False
 
 
+def may_have_code(result: Any) -> bool:
+    """Return False for a constant, and for a dictionary of constants, as the steps of a DAG return it."""
+    parts = (*result, *result.values()) if type(result) is dict else (result,)
+    return not CONSTANTS.issuperset(map(type, parts))
+
+
 def handed_over(result: Any, before: Version | None, version: Version | None) -> Any:
     """Return the result of a chain's function with the definitions of the next one, as a pickle would."""
-    if before is None or version is None or type(result) in CONSTANTS:
+    if before is None or version is None or before is version:
         return result
     if before.classes.keys() & version.classes.keys() or before.named.keys() & version.named.keys():
         buffers: list[memoryview] = []
