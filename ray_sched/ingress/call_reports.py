@@ -238,7 +238,9 @@ def timeline(
     }
     extras = ["{}:{}".format(*address) for address in record.extras]
     memory = max((each.memory_bytes for each in executors.executors.values()), default=0)
-    return Recorded(page, running, f"{os.getpid()}/{offset_s}", offset_s, joined, extras, memory, programs)
+    cpus = {each.name: executors.cpus_of(each.kind) for each in executors.executors.values()}
+    epoch = f"{os.getpid()}/{offset_s}"
+    return Recorded(page, running, epoch, offset_s, joined, extras, memory, programs, cpus)
 
 
 def _started_calls(owner: CallOwner, executors: ExecutorTable) -> Iterator[Call]:

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from ray_sched.core.calls.programs import dag_call_of, program_of
 from ray_sched.core.stats.timeline import TimelinePage
 from ray_sched.errors import ConfigError, InvalidArgumentError
-from ray_sched.wire.calls_pb2 import CallOptions
+from ray_sched.wire.calls_pb2 import CallHeader, CallOptions
 
 CATEGORY: Final = "attempt"
 
@@ -45,6 +45,10 @@ class Attempt(NamedTuple):
     """The ids of the calls whose results it needed."""
     dag_call: str = ""
     """For a step of a DAG: the id of the DAG's call."""
+    width: int = 1
+    """How many executors of its node it has held, including its own."""
+    arguments: str = ""
+    """A short text of a slow item's arguments. Files do not have it, because people pass them on."""
     overlaps: bool = False
     """True for a call that does not occupy its executor: it is async, has `threads`, or joined a batch."""
     has_waited: bool = False
@@ -52,6 +56,9 @@ class Attempt(NamedTuple):
     priority: int = 0
     num_cpus: float = 0
     memory: int = 0
+    depth: int = 0
+    made_on: str = ""
+    """For a nested call: the executor of the function that has made it."""
 
     @property
     def end_us(self) -> int:
@@ -81,6 +88,8 @@ class Recorded(NamedTuple):
     node_memory: int
     programs: dict[str, str]
     """The names of programs, by their ids without the last character."""
+    cpus: dict[str, float]
+    """The CPUs of each present executor."""
 
 
 class Recording(NamedTuple):
@@ -99,7 +108,7 @@ class Recording(NamedTuple):
 
 def as_json(recorded: Recorded) -> dict[str, Any]:
     """Return a page for the web page and for clients. Each attempt has the fields of an `Attempt`."""
-    page, offset_s = recorded.page, recorded.unix_offset_s
+    page = recorded.page
     return {
         "epoch": recorded.epoch,
         "next": page.next,
@@ -110,28 +119,29 @@ def as_json(recorded: Recorded) -> dict[str, Any]:
         "extras": recorded.extras,
         "node_memory": recorded.node_memory,
         "programs": recorded.programs,
-        "attempts": [*_attempts_in(page.chunks, offset_s)],
-        "running": [*_attempts_in([recorded.running], offset_s)],
+        "attempts": [*_attempts_in(page.chunks, recorded)],
+        "running": [*_attempts_in([recorded.running], recorded)],
     }
 
 
-def _attempts_in(chunks: Iterable[str], offset_s: float) -> Iterator[tuple[Any, ...]]:
+def _attempts_in(chunks: Iterable[str], recorded: Recorded) -> Iterator[tuple[Any, ...]]:
     """Yield plain tuples, which are much faster to make. The items of a series share its time equally."""
-    offset_us = int(offset_s * 1e6)
+    offset_us = int(recorded.unix_offset_s * 1e6)
     for address, released_us, first_us, last_us, outcome, shared, calls in chain(*map(json.loads, chunks)):
-        function, is_step, overlaps, *options = shared
+        function, is_step, overlaps, priority, num_cpus, *others = shared
         executor, all_items = f"{address[0]}:{address[1]}", sum([call[1] for call in calls])
+        width = max(1, math.ceil(round(num_cpus / (recorded.cpus.get(executor) or 1.0), 6)))
         done, start_us = 0, first_us
         for id, items, came_us, inputs, note in calls:
             done += items
             end_us = last_us if overlaps else first_us + (last_us - first_us) * done // all_items
             ready_us = came_us if released_us is None else released_us
-            fetch_us, has_waited = (min(note[0], end_us - start_us), note[1]) if note else (0, False)
+            fetch_us, has_waited, arguments = note or (0, False, "")
             dag_call = dag_call_of(id) if is_step else ""
             yield (
                 id, function, executor, start_us + offset_us, end_us - start_us, outcome,
-                ready_us - came_us, start_us - ready_us, fetch_us, items, inputs, dag_call,
-                overlaps, has_waited, *options,
+                ready_us - came_us, start_us - ready_us, min(fetch_us, end_us - start_us), items, inputs,
+                dag_call, width, arguments, overlaps, has_waited, priority, num_cpus, *others,
             )  # fmt: skip
             start_us = first_us if overlaps else end_us
 
@@ -166,7 +176,8 @@ def merged(runs: Sequence[Recording], last_s: float | None = None) -> Recording:
 
 # --- files ---
 
-_IN_ARGS: Final = ("id", *Attempt._fields[Attempt._fields.index("outcome") :])
+_NOT_IN_ARGS: Final = ("function", "executor", "start_us", "run_us", "arguments")
+_IN_ARGS: Final = tuple(name for name in Attempt._fields if name not in _NOT_IN_ARGS)
 
 
 def node_of(executor: str) -> str:
@@ -206,7 +217,15 @@ def _thread_order(thread: tuple[str, int]) -> tuple[object, ...]:
 
 
 def write(run: Recording, path: str | os.PathLike[str]) -> None:
-    """Write a file in the Trace Event format. Raises InvalidArgumentError if that is not possible."""
+    """Write `as_file` of a timeline. Raises InvalidArgumentError if that is not possible."""
+    try:
+        Path(path).write_bytes(as_file(run))
+    except OSError as error:
+        raise InvalidArgumentError(f"the timeline cannot be written to {path}: {error.strerror}") from None
+
+
+def as_file(run: Recording) -> bytes:
+    """Return a timeline in the Trace Event format."""
     attempts = sorted(run.attempts, key=lambda each: (each.start_us, -each.run_us))
     tracks = defaultdict[str, _Tracks](_Tracks)
     threads = [(each.executor, tracks[each.executor].place(each)) for each in attempts]
@@ -237,13 +256,9 @@ def write(run: Recording, path: str | os.PathLike[str]) -> None:
         for each, thread in zip(attempts, threads, strict=True)
     ]
     about = {"started_at": first_us / 1e6, "dropped_attempts": run.dropped, "node_memory": run.node_memory}
-    lines = ",\n".join(map(json.dumps, events))
-    try:
-        Path(path).write_text(
-            f'{{"otherData": {json.dumps(about)}, "traceEvents": [\n{lines}\n]}}\n', "ascii"
-        )
-    except OSError as error:
-        raise InvalidArgumentError(f"the timeline cannot be written to {path}: {error.strerror}") from None
+    # Perfetto refuses escaped surrogates, which is how ASCII JSON has an emoji.
+    lines = ",\n".join(map(json.JSONEncoder(ensure_ascii=False).encode, events))
+    return f'{{"otherData": {json.dumps(about)}, "traceEvents": [\n{lines}\n]}}\n'.encode(errors="replace")
 
 
 def _args_of(attempt: Attempt) -> dict[str, Any]:
@@ -276,12 +291,13 @@ def _attempt_of(event: dict[str, Any], executors: dict[int, str]) -> Attempt:
     place = {"executor": executors[event["tid"]], "start_us": event["ts"], "run_us": event["dur"]}
     attempt = Attempt(function=event["name"], **place, **args)
     for name, value in zip(Attempt._fields, attempt, strict=True):
-        if name in ("id", "function", "outcome", "dag_call"):
+        if name in ("id", "function", "outcome", "dag_call", "arguments", "made_on"):
             if not isinstance(value, str):
                 raise ValueError(f"{name} must be a string, got {value!r}")
         elif name not in ("executor", "inputs"):
             least = -math.inf if name == "priority" else 0
             if not (isinstance(value, (int, float)) and least <= value < math.inf):
                 raise ValueError(f"{name} of call {attempt.id} must be a number >= 0, got {value!r}")
-    CallOptions(priority=attempt.priority, memory=attempt.memory)  # raises unless a call can have them
+    # This raises unless a call can have these values.
+    CallHeader(depth=attempt.depth, options=CallOptions(priority=attempt.priority, memory=attempt.memory))
     return attempt

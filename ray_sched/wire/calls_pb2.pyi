@@ -593,16 +593,20 @@ class Report(_message.Message):
     def __init__(self, number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., runs: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., outcomes: _Optional[_Iterable[_Union[Outcome, _Mapping]]] = ..., missed: _Optional[_Iterable[int]] = ..., notes: _Optional[_Iterable[_Union[RunNote, _Mapping]]] = ...) -> None: ...
 
 class RunNote(_message.Message):
-    __slots__ = ("run", "fetch_us", "overlaps", "has_waited")
+    __slots__ = ("run", "fetch_us", "overlaps", "has_waited", "run_us", "arguments")
     RUN_FIELD_NUMBER: _ClassVar[int]
     FETCH_US_FIELD_NUMBER: _ClassVar[int]
     OVERLAPS_FIELD_NUMBER: _ClassVar[int]
     HAS_WAITED_FIELD_NUMBER: _ClassVar[int]
+    RUN_US_FIELD_NUMBER: _ClassVar[int]
+    ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
     run: int
     fetch_us: int
     overlaps: bool
     has_waited: bool
-    def __init__(self, run: _Optional[int] = ..., fetch_us: _Optional[int] = ..., overlaps: bool = ..., has_waited: bool = ...) -> None: ...
+    run_us: int
+    arguments: str
+    def __init__(self, run: _Optional[int] = ..., fetch_us: _Optional[int] = ..., overlaps: bool = ..., has_waited: bool = ..., run_us: _Optional[int] = ..., arguments: _Optional[str] = ...) -> None: ...
 
 class KeptBlob(_message.Message):
     __slots__ = ("name", "is_missing", "error")

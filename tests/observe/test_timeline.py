@@ -16,7 +16,7 @@ from ray_sched.observe.timeline import Attempt, Recording
 RUN = Recording(
     [
         Attempt("a", "load", "10.0.0.1:0", 10, 50, "failed", queued_us=10, inputs=[]),
-        Attempt("b", 'say "\udc80"', "10.0.0.2:0", 70, 5, "done", 60, 10, 2, 7, ["a"], priority=-1),
+        Attempt("b", 'say "🙂"', "10.0.0.2:0", 70, 5, "done", 60, 10, 2, 7, ["a"], priority=-1),
     ],
     {"10.0.0.1:0": 0, "10.0.0.1:1": 30, "10.0.0.2:0": 0},
     dropped=3,
@@ -34,8 +34,14 @@ def test_a_node_is_a_process_an_executor_a_thread_and_an_attempt_a_complete_even
         (e["name"], nodes[e["pid"]], threads[e["pid"], e["tid"]], e["ts"], e["dur"])
         for e in events
         if e["ph"] == "X"
-    ] == [("load", "10.0.0.1", "10.0.0.1:0", 10, 50), ('say "\udc80"', "10.0.0.2", "10.0.0.2:0", 70, 5)]
+    ] == [("load", "10.0.0.1", "10.0.0.1:0", 10, 50), ('say "🙂"', "10.0.0.2", "10.0.0.2:0", 70, 5)]
     assert timeline.read(str(file)) == RUN
+
+
+def test_a_file_has_no_escaped_surrogates_because_perfetto_refuses_them_and_no_arguments() -> None:
+    attempt = RUN.attempts[0]._replace(function="🙂 \udc80", arguments="'private'")
+    text = timeline.as_file(RUN._replace(attempts=[attempt])).decode()
+    assert '"🙂 ?"' in text and "\\u" not in text and "private" not in text
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -2,7 +2,8 @@
 
 An attempt lasts from the transition that sends its call to the one that ends or retries it. An executor runs
 its calls in order, so one that was sent ahead starts only when its predecessor has ended. The executor
-reports the exceptions to that order, and long fetches of inputs, in a `RunNote`.
+reports the exceptions to that order, and long fetches of inputs, in a `RunNote`. It reports several items of
+a map at once, so a slow one has a note with its own run time.
 
 Each batch of attempts is kept as JSON, a *chunk*. That takes less memory than objects, gives the
 garbage collector no work, and lets the Ingress hand out the whole record without a stall.
@@ -11,7 +12,7 @@ garbage collector no work, and lets the Ingress hand out the whole record withou
 from __future__ import annotations
 
 import json
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from itertools import groupby, islice
 from operator import itemgetter
@@ -84,26 +85,42 @@ class Timeline:
     def flush(self) -> None:
         """Make a chunk of what `add` has got. That must be all attempts that have ended by now."""
         ended, self._ended, self.is_due = self._ended, [], False
-        series = groupby(ended, self._overlap_key if self.notes else itemgetter(0))
-        together = [(logged[0][0], logged) for logged in ([*each] for _, each in series)]
-        together.sort(key=lambda each: each[0].at)
+        series = groupby(ended, self._series_key if self.notes else itemgetter(0))
+        together = [
+            (entry, entry.before, self._measured_us(logged[0]), logged)
+            for logged in ([*each] for _, each in series)
+            if (entry := logged[0][0]).before is not None and isinstance(entry.before.state, Sent)
+        ]
+        # The measured items of a report come last. The others share the time before them.
+        together.sort(key=lambda each: (each[0].at, each[2] > 0))
+        following_us = Counter[tuple[Address, float]]()
+        for entry, sent, measured_us, _ in together:
+            if measured_us:
+                following_us[_executor_of(sent), entry.at] += measured_us
         chunk, count = [], 0
-        for entry, logged in together:
-            if entry.before is not None and isinstance(entry.before.state, Sent):
-                outcome = (
-                    _OUTCOMES.get(entry.state.kind, FAILED) if isinstance(entry.state, Ended) else FAILED
-                )
-                chunk.append(self._series(entry.before, entry.at, outcome, logged))
-                count += len(logged)
+        for entry, sent, measured_us, logged in together:
+            following_s = 0.0
+            if following_us and (report := (_executor_of(sent), entry.at)) in following_us:
+                following_us[report] -= measured_us
+                following_s = following_us[report] / 1e6
+            outcome = _OUTCOMES.get(entry.state.kind, FAILED) if isinstance(entry.state, Ended) else FAILED
+            chunk.append(self._series(sent, entry.at, outcome, logged, following_s))
+            count += len(logged)
         self.notes.clear()
         if chunk:
             self._keep(count, _encode(chunk))
 
-    def _overlap_key(self, logged: Logged) -> object:
-        """Separate the first call of a batch, which occupies the executor, from the others."""
+    def _series_key(self, logged: Logged) -> object:
+        """Set apart a measured item, and the first call of a batch, which occupies the executor."""
         entry, call, _ = logged
         note = self.notes.get((call, entry.before))
-        return entry, note is not None and note.overlaps
+        return entry, note is not None and note.overlaps, note is not None and note.run_us > 0 and call
+
+    def _measured_us(self, logged: Logged) -> int:
+        """Return the run time that the executor has reported for an attempt, or 0."""
+        entry, call, _ = logged
+        note = self.notes.get((call, entry.before))
+        return 0 if note is None or note.overlaps else note.run_us
 
     def steady_offset_s(self, unix_offset_s: float) -> float:
         """Return the same offset to Unix time until the clock makes a step, so that pages fit together."""
@@ -133,7 +150,15 @@ class Timeline:
         following = first + len(chunks)
         return TimelinePage(chunks, following, following < end, self._kept, self._dropped)
 
-    def _series(self, sent: Transition, ended_at: float, outcome: str, logged: Sequence[Logged]) -> Series:
+    def _series(
+        self,
+        sent: Transition,
+        reported_at: float,
+        outcome: str,
+        logged: Sequence[Logged],
+        following_s: float = 0.0,
+    ) -> Series:
+        """Return attempts that have ended `following_s` before their report."""
         last = sent
         while sent.event in MARKS and sent.before is not None:
             sent = sent.before
@@ -146,8 +171,9 @@ class Timeline:
         earlier_sent_at, earlier_started_at, earlier_ended_at = self._latest.get(executor, (0.0, 0.0, 0.0))
         if overlaps and earlier_sent_at == sent.at:  # one batch
             started_at = earlier_started_at
-        elif earlier_sent_at <= sent.at < earlier_ended_at <= ended_at:
+        elif earlier_sent_at <= sent.at < earlier_ended_at <= reported_at:
             started_at = earlier_ended_at
+        ended_at = max(started_at, reported_at - following_s)
         if outcome != RUNNING and not overlaps:
             self._latest[executor] = sent.at, started_at, ended_at
 
@@ -157,12 +183,14 @@ class Timeline:
                 items,
                 int(call.came_at * 1e6),
                 self._inputs_of_step(call) if header.is_step else call.inputs,
-                (own.fetch_us, own.has_waited) if notes and (own := notes.get((call, last))) else None,
+                _noted(own) if notes and (own := notes.get((call, last))) else None,
             )
             for _, call, items in logged
         ]
         function = header.name[:MAX_NAME].partition(GENERATED_MARK)[0]
-        shared = function, header.is_step, overlaps, header.priority, *(header.size or (0, 0))
+        outer = header.fields.outer if header.depth else None
+        nesting = header.depth, f"{outer.ip[:MAX_NAME]}:{outer.tid}" if outer and outer.ip else ""
+        shared = function, header.is_step, overlaps, header.priority, *(header.size or (0, 0)), *nesting
         return executor, _ready_us(sent), int(started_at * 1e6), int(ended_at * 1e6), outcome, shared, calls
 
     def _inputs_of_step(self, step: Call) -> tuple[str, ...]:
@@ -187,6 +215,15 @@ class Timeline:
             self._bytes -= len(chunk)
         if len(self._latest) > MAX_ATTEMPTS:  # executors come and go
             self._latest.clear()
+
+
+def _executor_of(sent: Transition) -> Address:
+    assert isinstance(sent.state, Sent)
+    return sent.state.executor
+
+
+def _noted(note: RunNote) -> tuple[int, bool, str]:
+    return note.fetch_us, note.has_waited, note.arguments[:MAX_NAME]
 
 
 def _ready_us(sent: Transition) -> int | None:

@@ -14,12 +14,12 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.code import definitions
-from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run.call_stack import RunningFunction
+from ray_sched.executor.run.endings import NOTED_S
 from ray_sched.executor.run.function_runner import STARTED, FunctionRunner
 from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, is_plain, unwrapped
 from ray_sched.executor.run.previews import in_short
@@ -103,7 +103,7 @@ class BlockRunner:
             run_s, count = now - running.began, count + 1
             is_slow = run_s >= LOGGED_S and now - self._prepared_at >= LOGGED_S
             value = None
-            if run_s < LONG_CALL_S and (value := dumps_small(result)) is None and may_name_classes:
+            if run_s < NOTED_S and (value := dumps_small(result)) is None and may_name_classes:
                 pickler = pickler or _ResultPickler()
                 value = self._pickled(result, pickler)
                 now = time.monotonic()
@@ -182,9 +182,12 @@ class BlockRunner:
     def _end(self, request: RunRequest, result: Any, run_s: float) -> None:
         """End an item as any other call."""
         parts = self._parts
-        if type(result) is Failed and self._runner.shows_arguments and not request.shown:
+        is_noted = run_s >= NOTED_S
+        if (is_noted or type(result) is Failed) and self._runner.shows_arguments and not request.shown:
             with parts.unlocked, contextlib.suppress(BaseException):  # unpickling may be what has failed
                 request.shown = in_short(parts.argument_reader.of_item(request), ())
+        if is_noted:  # its report may have other items
+            request.noted().run_us = round(run_s * 1e6)
         if result is not STARTED:
             parts.endings.end(request, result, run_s, run_s)
         if type(result) is Failed:

@@ -73,6 +73,8 @@ MAX_KEPT_BYTES: Final = 2**24
 MAX_ERROR_TEXT: Final = 1000
 NO_SPACE_WARNING_S: Final = 60.0
 """Time between two warnings that large results have no space."""
+NOTED_S: Final = 0.1
+"""The timeline gets the arguments of a map's item that takes this long. It must be below `LONG_CALL_S`."""
 NO_ERROR: Final = "", ""
 
 
@@ -118,6 +120,8 @@ class Endings:
         if request.items is not None:
             outcome = outcome if isinstance(outcome, pb.Outcome) else pb.Outcome(value=outcome)
             outcome.value += cb.Value(items=request.items).SerializeToString()
+        if run_s >= NOTED_S and request.header.is_of_map and request.shown:
+            request.noted().arguments = request.shown
         is_done = True
         if isinstance(request, CloudburstRequest):
             is_done = self._cloudburst_answers.end(

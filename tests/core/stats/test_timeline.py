@@ -87,6 +87,31 @@ def test_a_call_that_was_sent_ahead_starts_after_its_predecessor_unless_that_ove
     assert [each.fetch_us for each in attempts] == [2000, 2000]
 
 
+def test_a_slow_item_has_its_own_time_and_its_arguments_although_others_end_in_its_report() -> None:
+    group = Group(1)
+    group.table.set_run_time("f", 10)
+    block = blocks.joined([arguments(number).SerializeToString() for number in range(20)])
+    runs = group.submit(header(chunk_size=0), "m", given=block)
+    group.now += 6.01
+    runs[7].owner.next.notes.add(run=runs[7].number, run_us=6_000_000, arguments="7")
+    for run in runs:
+        group.nodes[0].succeed(run, None)
+    group.report(0)
+    *others, slow = attempts = run_of(group).attempts
+    assert times(attempts)[-1] == ("m+7", 0.01, 6.01)
+    assert (slow.items, slow.arguments) == (1, "7")
+    assert sum(each.items for each in others) == 19 and max(each.end_us for each in others) == slow.start_us
+
+
+def test_an_attempt_says_how_many_executors_it_holds_and_where_it_was_made() -> None:
+    group = Group(3)
+    group.finish(*group.call("f", "wide", num_cpus=2.5))
+    nested = header(depth=2, outer=pb.OuterCall(ip="10.0.0.1", tid=1))
+    group.finish(*group.submit(nested, "nested"))
+    found = [(each.width, each.depth, each.made_on) for each in run_of(group).attempts]
+    assert found == [(3, 0, ""), (1, 2, "10.0.0.1:1")]
+
+
 def test_calls_that_end_in_one_report_share_its_time_and_a_block_is_one_attempt() -> None:
     group = Group(1)
     group.table.set_run_time("f", 10)
