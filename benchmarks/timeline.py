@@ -1,13 +1,13 @@
 """The timeline: how fast its page opens, and how well its replays predict.
 
     python -m benchmarks.timeline page [--attempts 100000]
-    python -m benchmarks.timeline replay WORKFLOW
+    python -m benchmarks.timeline replay [WORKFLOW]
 
 `page` opens a full timeline in Chromium, each time in a new tab, while a program makes one call after the
 other. Limit: 2 s until the picture is drawn. The longest call is compared with that of an equal time before.
 
-`replay` runs three programs of sleeping calls on 4 executors, replays their timelines with 8, and then runs
-them on 8. WORKFLOW is a file as in `workflows.py`. Limit: an error of 15 %. The executors are warmed up
+`replay` runs programs of sleeping calls on 4 executors, replays their timelines with 8, and then runs
+them on 8. WORKFLOW adds a file as in `workflows.py`. Limit: an error of 15 %. The executors are warmed up
 first: their imports would compete for the cores, which a replay does not model.
 """
 
@@ -107,18 +107,34 @@ def mixed_sizes(client: ray_sched.Client) -> None:
         future.result()
 
 
+def nested(client: ray_sched.Client) -> None:
+    """Run functions that work, wait for calls of their own, and work again."""
+    inner = client.function(workflows.sleeper("inner"))
+
+    def outer() -> None:
+        time.sleep(0.2)
+        for future in [inner(0.3) for _ in range(8)]:
+            future.result()
+        time.sleep(0.1)
+
+    for future in [client.submit(outer) for _ in range(8)]:
+        future.result()
+
+
 def workflow(file: Path, client: ray_sched.Client) -> None:
     tasks = workflows.read(file, 6.0)
     functions = {n: client.function(workflows.sleeper(f"step{n}")) for n in {t.function for t in tasks}}
     workflows.as_futures_s(functions, tasks)
 
 
-def measure_replays(file: Path, folder: str) -> None:
+def measure_replays(file: Path | None, folder: str) -> None:
     programs: dict[str, Callable[[ray_sched.Client], None]] = {
         "two maps": two_maps,
         "mixed sizes": mixed_sizes,
-        file.stem.partition("-")[0]: partial(workflow, file),
+        "nested": nested,
     }
+    if file:
+        programs[file.stem.partition("-")[0]] = partial(workflow, file)
     real_s = {name: list[float]() for name in programs}
     for executors in EXECUTORS, 2 * EXECUTORS:
         with ray_sched.start(executors=executors) as client:
@@ -146,7 +162,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.timeline", description=__doc__)
     parts = parser.add_subparsers(dest="part", required=True)
     parts.add_parser("page").add_argument("--attempts", type=int, default=100_000)
-    parts.add_parser("replay").add_argument("workflow", type=Path)
+    parts.add_parser("replay").add_argument("workflow", type=Path, nargs="?")
     options = parser.parse_args()
     with home_for_ray() as home, tempfile.TemporaryDirectory() as folder:
         os.environ["HOME"] = home

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Protocol
 
 from ray_sched.core.cloudburst.cloudburst_messages import CALL, TRIGGER
@@ -63,8 +64,8 @@ class Surroundings(Protocol):
     """What an executor needs of its world."""
 
     def run_time_s(self, id: str, function: str, misses: int) -> float: ...
-    def overlap_s(self, id: str) -> float:
-        """Return for how long a call goes on after it has left its executor free for others."""
+    def continue_call(self, id: str, executor: SimulatedExecutor, end: Callable[[], None]) -> bool:
+        """Return True if a call goes on after its run. Then call `end` when it is over."""
 
     def fetch_time_s(self) -> float: ...
     def send(self, address: Address, kind: str | bytes, message: bytes) -> None: ...
@@ -103,6 +104,8 @@ class SimulatedExecutor:
         self._load = ExecutorLoad()
         self._running: RunRequest | None = None
         """The request that has started last."""
+        self._resumed = 0
+        """How many functions that make calls are working now, beside the present run."""
         self._busy_until = clock.now
         self._utilization = Utilization(clock.now)
         self.is_there = True
@@ -158,7 +161,9 @@ class SimulatedExecutor:
         load = ThreadStatus(running=self.is_there, busy=utilization, memory_bytes=self.memory_bytes)
         self._load.fill_state(load)
         load.MergeFromString(
-            self._load.take_runs(self._queue.queued + self._utilization.working, self._clock.now)
+            self._load.take_runs(
+                self._queue.queued + self._utilization.working + self._resumed, self._clock.now
+            )
         )
         for group, of_session in self._outcomes.take(self._clock.now):
             self._world.on_report(
@@ -167,12 +172,33 @@ class SimulatedExecutor:
         if (due_at := self._load.due_at) is not None:
             self._clock.at(due_at, self._repeat_report, due_at)
 
+    def work(self, seconds: float, then: Callable[[], None]) -> None:
+        """Let a function that makes calls work for a time. No further call starts meanwhile."""
+        self._resumed += 1
+        self._clock.after(seconds, self._end_work, self._clock.now, then)
+        self.report()
+
+    def _end_work(self, began_s: float, then: Callable[[], None]) -> None:
+        self._resumed -= 1
+        self._world.on_run(self.address, began_s, 0, 0)
+        then()
+        self._run_next()
+
+    def set_waiting(self, depth: int, *, is_waiting: bool) -> None:
+        """Begin or end the wait of a function for its calls. Meanwhile, only deeper calls come here."""
+        if is_waiting:
+            self._load.waits.append(depth)
+            self._give_back()
+        else:
+            self._load.waits.remove(depth)
+
     def _repeat_report(self, due_at: float) -> None:
         if self._load.due_at == due_at and self.is_there:
             self.report()
 
     def _run_next(self) -> None:
-        if self._utilization.working or not isinstance(run := self._queue.next_work(), Run):
+        is_busy = self._utilization.working or self._resumed
+        if is_busy or not isinstance(run := self._queue.next_work(), Run):
             return
         now, (request,) = self._clock.now, run.requests
         hits, misses = self._read(references_of(request.arguments().values))
@@ -201,6 +227,9 @@ class SimulatedExecutor:
 
     def _return_calls(self) -> None:
         self._load.is_late = True
+        self._give_back()
+
+    def _give_back(self) -> None:
         for request in self._queue.take_not_started():
             self._outcomes.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
         self.report()
@@ -216,8 +245,8 @@ class SimulatedExecutor:
         self._utilization.end(now)
         self._load.is_late = False
         self._world.on_run(self.address, began_s, hits, misses)
-        if overlap_s := self._world.overlap_s(request.id):
-            self._clock.after(overlap_s, self._end_overlap, request)
+        if self._world.continue_call(request.id, self, partial(self._end_overlap, request)):
+            run_times_s = {}  # they are only those of its beginning
         elif request.owner is not None:
             self._outcomes.succeed(request, b"")
         elif isinstance(request, DagRequest) and request.sinks:

@@ -120,8 +120,8 @@ class World:
         service_s = call.service_s[self._positions[function]] if call else 0.0
         return service_s + scenario.overhead_ms / 1e3 + misses * self.fetch_time_s()
 
-    def overlap_s(self, id: str) -> float:
-        return 0.0
+    def continue_call(self, id: str, executor: SimulatedExecutor, end: Callable[[], None]) -> bool:
+        return False
 
     def fetch_time_s(self) -> float:
         return self._scenario.miss_ms / 1e3

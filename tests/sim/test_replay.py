@@ -34,6 +34,12 @@ def sim(folder: Path, calls: list[Attempt], *options: str) -> Result:
     return CliRunner().invoke(main, ["sim", "--trace", str(file), "--policy", "locality", *options])
 
 
+def nested(outer_s: float, *inner: Attempt, **fields: Any) -> list[Attempt]:
+    """Return a call that starts at once, and the calls that it makes."""
+    outer = call("outer", 0, 0, outer_s, **{"has_waited": True, **fields})
+    return [outer, *(each._replace(depth=1, made_on=outer.executor) for each in inner)]
+
+
 CASES = {
     "a map": (burst(8), 4, 2),
     "inputs": ([call("a", 0, 0), call("b", 0, 1, inputs=["a"]), call("c", 0, 2, inputs=["a", "b"])], 3, 3),
@@ -53,6 +59,15 @@ CASES = {
     "CPUs": (burst(4, num_cpus=2), 4, 2),
     "memory": (burst(4, memory=6 * 10**10), 4, 2),
     "async calls": ([call(str(n), 0, 0, overlaps=True) for n in range(20)], 1, 1),
+    "a function waits for its calls": (nested(4, *burst(8)), 4, 2),
+    "an async function waits for its calls": (nested(4, *burst(8), has_waited=False, overlaps=True), 4, 2),
+    "a function works before, between and after": (nested(7, *burst(4, 1), *burst(4, 4)), 7, 5),
+    "a function does not wait for its calls": (nested(0.5, *burst(4, 0.5), has_waited=False), 2.5, 1.5),
+    "a call needs the result of a waiting one": (
+        [*nested(4, *burst(8)), call("b", 0, 4, inputs=["outer"])],
+        5,
+        3,
+    ),
 }
 
 
