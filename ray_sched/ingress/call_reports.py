@@ -581,7 +581,7 @@ def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) 
             yield at, f"attempt {attempts} has failed: {_without_text(state.error or '')}"
         elif event == events.END and isinstance(state, Ended) and not header.is_step:
             yield at, _verdict(state) or f"the call is done{key}"
-        elif event in _EVENTS:
+        elif event in _EVENTS and events.RECALLED not in call.marks:  # a row does not have their times
             yield at, _EVENTS[event]
         since = at
 

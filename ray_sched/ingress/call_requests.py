@@ -79,7 +79,7 @@ class CallRequests:
         counts: Counts,
     ) -> None:
         self._primary = config.join
-        self.maps = OpenMaps()
+        self.maps = OpenMaps(programs.has_left)
         self._owner = owner
         self._jobs = jobs
         self._programs = programs

@@ -57,7 +57,6 @@ def one(view: GroupView, jobs: JobRequests, call_id: str) -> dict[str, Any] | No
     accounts = view.why(call.id).values()
     events = [event for account in accounts for event in account.events]
     current = [text for account in accounts for text in account.current]
-    events += [(time.time(), text) for text in current]
     events.sort(key=itemgetter(0))
     job = job_of(jobs, call)
     row = _row(call._replace(sent_at=call.sent_at or job.started_at), runs[call.id], arguments)
@@ -99,8 +98,9 @@ def _row(call: CallReport, runs: Runs, arguments: Mapping[str, str]) -> dict[str
         "name": title(call.name),
         "state": call.state,
         "arguments": runs[0][1].arguments if runs else arguments.get(call.id, ""),
+        "items": call.items,
         "came_at": call.came_at,
-        "waited_ms": round(((call.sent_at or call.ended_at or time.time()) - call.came_at) * 1000, 3),
+        "waited_ms": round(_waited_s(call, runs) * 1000, 3),
         "ran_ms": round(_ran_s(runs) * 1000, 3) if runs else None,
         "executor": ", ".join(call.executors),
         "error": call.error,
@@ -109,6 +109,15 @@ def _row(call: CallReport, runs: Runs, arguments: Mapping[str, str]) -> dict[str
         "progress": call.progress and asdict(call.progress),
         "next_attempt_at": call.next_attempt_at or None,
     }
+
+
+def _waited_s(call: CallReport, runs: Runs) -> float:
+    """Return the time until a call's first attempt.
+
+    A job's row has only the start of the last attempt. Its times change a little on their way to the disk.
+    """
+    began = [run.began_unix_s for _, run in runs if call.attempts > 1 and run.began_unix_s >= call.came_at]
+    return max(0.0, min([call.sent_at or call.ended_at or time.time(), *began]) - call.came_at)
 
 
 def _ran_s(runs: Runs) -> float:

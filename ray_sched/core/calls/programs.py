@@ -140,6 +140,11 @@ class Programs:
     def has_said_goodbye(self, id: str) -> bool:
         return id in self._goodbyes
 
+    def has_left(self, id: str) -> bool:
+        """Return whether a program has said goodbye, or its connection is closed."""
+        known = self._known.get(id)
+        return self.has_said_goodbye(id) if known is None else known.program.closed_at > 0
+
     def is_running(self, id: str) -> bool:
         """Return whether a program is known, and has neither ended nor been taken for dead."""
         return id in self._known

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from ray_sched.core.bounded_dict import BoundedDict
@@ -17,7 +17,8 @@ SILENT_S: Final = 10.0
 
 
 class OpenMaps:
-    def __init__(self) -> None:
+    def __init__(self, has_left: Callable[[str], bool]) -> None:
+        self._has_left = has_left
         self._by_client = BoundedDict[str, tuple[float, list[dict[str, Any]]]](MAX_CLIENTS)
 
     def on_report(self, client: str, maps: Sequence[MapState], now: float) -> None:
@@ -28,12 +29,12 @@ class OpenMaps:
         self._by_client[client] = now, [_described(each) for each in maps[:MAX_MAPS]]
 
     def shown(self, now: float) -> list[dict[str, Any]]:
-        """Return the maps for `status`."""
+        """Return the maps for `status`. A program that exits does not report the end of its last map."""
         return [
             each | {"program": client}
             for client, (reported_at, maps) in self._by_client.items()
             for each in maps
-            if now - reported_at < SILENT_S
+            if now - reported_at < SILENT_S and not self._has_left(client)
         ]
 
 
