@@ -22,11 +22,13 @@ class WebActor:
         from ray_sched.web.group_view import GroupView
         from ray_sched.web.http_calls import HttpCalls
         from ray_sched.web.server import create_server, listening
+        from ray_sched.web.tokens import group_token
 
         prepare_process(config, names.WEB)
+        token = group_token(config)
         self._socket = listening(config.web_host, config.web.port)
         port = self._socket.getsockname()[1]
-        config = config.replace(**{"web.port": port})
+        config = config.replace(**{"web.port": port, "web.token": token})
         self._url = f"http://{config.web_url_host}:{port}/?token={config.web.token}"
         self._timeout_s = config.threads_stop_timeout_s
         self._calls = HttpCalls(config)

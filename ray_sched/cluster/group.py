@@ -390,7 +390,9 @@ def _actors(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Cal
         names.WEB: not config.web.port,
         _EXECUTORS: True,  # they follow below
     }
-    with_token = config.replace(**{"web.token": config.web.token or secrets.token_urlsafe(24)})
+    # A temporary token is made here, so that it survives a restart of the actor. See `tokens.group_token`.
+    is_temporary = not (config.web.token or config.kvs.path)
+    with_token = config.replace(**{"web.token": secrets.token_urlsafe(24)}) if is_temporary else config
     for role, cls in parts.items():
         if not is_left_out.get(role):
             own = dict(options)

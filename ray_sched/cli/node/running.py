@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import secrets
 import shlex
 import subprocess
 import threading
@@ -27,7 +26,7 @@ from ray_sched.cli.node.ray_command import RayCommand, is_loopback_name, ray_pro
 from ray_sched.cli.stopping import drain_lines
 from ray_sched.cluster import node_labels, ray_environment, ray_sessions
 from ray_sched.cluster.launch import processes, running_groups
-from ray_sched.cluster.launch.ray_cluster import write_once
+from ray_sched.cluster.launch.ray_cluster import first_value
 from ray_sched.cluster.launch.supervisor import INTERRUPTED, exit_code
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, ConfigError, NotRunningError, RaySchedError
@@ -108,12 +107,10 @@ def _run_head(ray: RayCommand, config: Config) -> int:
     config = starting.with_store(config, "head")  # the group's name would change with the address
     token = "the token of web.token" if config.web.token else "a new token at each start"
     if config.kvs.path and not config.web.token:
-        file = Path(f"{config.kvs.path}-token")
-        config = config.replace(**{"web.token": _first_value(file, secrets.token_hex(32))})
-        token = f"the token in {file}"
+        token = f"the token in {config.kvs.path}-token"
     if config.kvs.path and not config.group:
         # The store lists DAGs under the group's name, which would otherwise change with the address.
-        config = config.replace(group=_first_value(Path(f"{config.kvs.path}-group"), config.host))
+        config = config.replace(group=first_value(Path(f"{config.kvs.path}-group"), config.host))
     report(f"Starting Ray and the group on {config.host} ...")
     if is_loopback_name(ray.own_name):
         report(
@@ -126,16 +123,6 @@ def _run_head(ray: RayCommand, config: Config) -> int:
     os.environ.update(ray_environment.with_node_seed(os.environ))
     _start_ray(ray, config.host, copy)
     return starting.start(config, detach=False, on_event=_HeadEvents(config, token).show)
-
-
-def _first_value(file: Path, value: str) -> str:
-    """Return the text of a file, after creating it with `value` if it is missing. Raises ConfigError."""
-    try:
-        if not file.exists():
-            write_once(file, value)
-        return file.read_text().strip()
-    except OSError as error:
-        raise ConfigError(f"{file}: cannot be used: {error.strerror}") from None
 
 
 class _HeadEvents:

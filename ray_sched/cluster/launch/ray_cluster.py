@@ -15,7 +15,7 @@ from typing import Any, Final
 from ray_sched.cluster import names, ray_environment, ray_internals
 from ray_sched.cluster.launch import running_groups
 from ray_sched.config.cores import usable_cores
-from ray_sched.errors import NotRunningError
+from ray_sched.errors import ConfigError, NotRunningError
 
 _OBJECT_STORE_BYTES: Final = 256 * 2**20
 """Small, because only calls through the Scheduler's actor handle use Ray's object store."""
@@ -94,6 +94,18 @@ def _create_token(path: Path) -> None:
     """Create a token that only this user can read, unless there is one."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
     write_once(path, secrets.token_hex(32))
+
+
+def first_value(file: Path, value: str) -> str:
+    """Return the text of a file, after creating it with `value` if it is missing. Raises ConfigError."""
+    try:
+        if not file.exists():
+            write_once(file, value)
+        if text := file.read_text().strip():
+            return text
+    except OSError as error:
+        raise ConfigError(f"{file}: cannot be used: {error.strerror}") from None
+    raise ConfigError(f"{file} is empty: delete it, so that it gets a new value")
 
 
 def write_once(path: Path, text: str) -> None:
