@@ -76,13 +76,13 @@ def with_reader(address: str, measure: Callable[[], float]) -> float:
     """Measure while a client reads the live data of the page."""
     url = urlsplit(address)
     connection = http.client.HTTPConnection(url.hostname or "", url.port, timeout=30)
-    connection.request("GET", f"/api/live?{url.query}")
-    response = connection.getresponse()
     is_over = threading.Event()
 
     def read() -> None:
         while not is_over.is_set():
-            response.readline()
+            connection.request("GET", f"/api/live?{url.query}")
+            connection.getresponse().read()
+            is_over.wait(1)
 
     reader = threading.Thread(target=read)
     reader.start()

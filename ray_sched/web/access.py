@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import hmac
 import ipaddress
+import time
 from functools import lru_cache
 from typing import Final
 from urllib.parse import parse_qs
 
 from starlette.middleware.cors import CORSMiddleware
+from starlette.responses import HTMLResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
 from ray_sched.web import forms, tokens
 from ray_sched.web.openapi import OWN_PARAMETERS
-from ray_sched.web.problems import ProblemError
+from ray_sched.web.problems import ProblemError, number_in
 from ray_sched.web.tokens import CallToken, CallTokens
 
 HEADERS: Final = "ray_sched.headers"
@@ -29,6 +31,19 @@ HEALTH: Final = "/healthz"
 """The only path that needs no token. Load balancers ask for it, with any Host header."""
 _FOR_CALL_TOKENS: Final = ("wait", "timeout_s", "affinity")
 """The built-in parameters that a call token may set. The others would override the function's rules."""
+_DEADLINE: Final = "ray-sched-deadline"
+"""The header in which the page says until which Unix time its action may begin."""
+_WITHOUT_TOKEN: Final = """<!doctype html>
+<html lang="en">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta name="color-scheme" content="light dark">
+<title>ray_sched</title>
+<h1>This page needs the group's token</h1>
+<p>The address has no token, or a wrong one.
+A group with a temporary store gets a new token at each start.</p>
+<p>Run <code>ray-sched status</code> on the group's machine, and open the URL that it prints.</p>
+</html>"""
+_PAGES: Final = ("/", "/docs")
 _OF_CALLS: Final = ("/functions/", "/calls/")
 _HEADERS: Final = {
     "content-security-policy": (
@@ -88,8 +103,10 @@ class Access:
             elif scope["path"] != HEALTH:
                 call_token = await self._check_call_token(scope, _bearer(headers))
                 sets_cookie = call_token is None and self._check_token(scope["query_string"], headers)
+            _check_deadline(headers)
         except ProblemError as problem:
-            app = _refusal(problem)
+            is_page = scope["path"] in _PAGES and "text/html" in headers.get("accept", "")
+            app = _refusal(problem, is_page=is_page)
         tokens.current.set(call_token)
         await app(scope, receive, send_safely)
 
@@ -191,8 +208,17 @@ class Access:
         return hmac.compare_digest(given.encode(), self._token)
 
 
-def _refusal(problem: ProblemError) -> ASGIApp:
-    return problem.response({"WWW-Authenticate": "Bearer"} if problem.status == 401 else None)
+def _check_deadline(headers: dict[str, str]) -> None:
+    """Refuse an action that a stalled connection delivers after the page has reported it as failed."""
+    if _DEADLINE in headers and number_in(headers[_DEADLINE], "Ray-Sched-Deadline", 0, 1e11) < time.time():
+        raise ProblemError(412, "the request arrived too late, so nothing was done: try again")
+
+
+def _refusal(problem: ProblemError, *, is_page: bool = False) -> ASGIApp:
+    if problem.status != 401:
+        return problem.response()
+    headers = {"WWW-Authenticate": "Bearer"}
+    return HTMLResponse(_WITHOUT_TOKEN, 401, headers) if is_page else problem.response(headers)
 
 
 def _bearer(headers: dict[str, str]) -> str:

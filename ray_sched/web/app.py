@@ -32,6 +32,7 @@ from ray_sched.core.catalog.releases import kind_of
 from ray_sched.core.stats.tallies import Tally
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError
 from ray_sched.ingress.call_reports import HANDED_OVER, RUNNING, WAITING
+from ray_sched.observe import timeline
 from ray_sched.observe.metrics import GAUGE, METRICS, Sample
 from ray_sched.runtime import spans
 from ray_sched.web import large_bodies, recent_calls, tokens
@@ -98,6 +99,7 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
         Route("/api/calls/{id:path}", pages.recent_call),
         *JobRoutes(calls).routes,
         Route("/api/timeline", pages.timeline),
+        Route("/api/timeline/file", pages.timeline_file),
         Route("/api/history", pages.history),
         Route("/api/schedules", pages.schedules),
         Route("/api/schedules/{id:path}/run-now", partial(pages.run_now, is_schedule=True), methods=["POST"]),
@@ -296,23 +298,12 @@ class _Pages:
         return HTMLResponse(page.read_bytes()) if page.exists() else RedirectResponse("docs")
 
     async def live(self, request: Request) -> Response:
-        first = await self._latest_report()
-
-        async def events() -> AsyncIterator[bytes]:
-            yield first
-            while True:
-                await asyncio.sleep(_PERIOD_S)
-                yield await self._latest_report()
-
-        return event_stream(events(), EVENTS)
-
-    async def _latest_report(self) -> bytes:
-        """Return an event with the overview. All open pages share one report each second."""
+        """Return the overview. All open pages share one report each second."""
         async with self._lock:
             if time.monotonic() - self._reported_at > 0.9 * _PERIOD_S:
-                self._report = event(json.dumps(await asyncio.to_thread(self._live.report)).encode())
+                self._report = json.dumps(await asyncio.to_thread(self._live.report)).encode()
                 self._reported_at = time.monotonic()
-            return self._report
+            return Response(self._report, media_type="application/json")
 
     async def recent_calls(self, request: Request) -> Response:
         query = request.query_params
@@ -332,6 +323,10 @@ class _Pages:
         first = int(number_in(request.query_params.get("first", "0"), "first", 0, 2**53))
         text = await asyncio.to_thread(lambda: json.dumps(self._view.timeline(first), separators=(",", ":")))
         return Response(text, media_type="application/json")
+
+    async def timeline_file(self, request: Request) -> Response:
+        content = await asyncio.to_thread(lambda: timeline.as_file(timeline.download(self._view.timeline)))
+        return Response(content, media_type="application/json")
 
     async def history(self, request: Request) -> Response:
         query = request.query_params

@@ -208,6 +208,7 @@ class Live:
                 "calls": ingress.get("waiting_calls", 0),
                 "oldest_s": ingress.get("oldest_waiting_s", 0.0),
                 "retrying": ingress.get("retrying_calls", 0),
+                "held": sum(ingress.get("waiting_by_program", {}).values()) - ingress.get("waiting_calls", 0),
             },
             **{name: ingress.get(name, []) for name in ("maps", "results", "outliers", "nodes")},
             **{name: primary.get(names.INGRESS, {}).get(name, []) for name in ("pauses", "limits", "locks")},

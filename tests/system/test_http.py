@@ -219,7 +219,7 @@ def test_a_waiting_call_is_cancelled(http: httpx.Client) -> None:
 def test_the_page_sees_the_group_and_its_calls(http: httpx.Client, group: Group) -> None:
     assert group.status()[names.WEB]["url"] == f"http://{CONFIG.host}:{CONFIG.web.port}/?token=secret"
     assert http.post("/dags/both", json={"incr": [1]}).json() == 4
-    live = next(events(http, "/api/live"))
+    live = http.get("/api/live").json()
     assert (live["group"], live["queue"]["calls"]) == (CONFIG.host, 0)
     assert {executor["type"] for executor in live["executors"]} == {"CPU"}
     assert live["rates"]["p50_ms"] > 0
@@ -290,8 +290,7 @@ def test_generators_send_events_or_lines_and_stop_with_their_reader(
 
 def test_the_page_has_counts_arguments_and_states(client: Client, http: httpx.Client) -> None:
     def counts() -> list[tuple[int, int, int]]:
-        with http.stream("GET", "/api/live") as live:
-            functions = json.loads(next(live.iter_lines()).removeprefix("data: "))["functions"]
+        functions = http.get("/api/live").json()["functions"]
         return [
             (each["done"], each["waiting"], each["failed"]) for each in functions if each["name"] == "inverse"
         ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -11,14 +12,14 @@ from starlette.responses import JSONResponse
 
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.config import Config
-from ray_sched.errors import NotRunningError, QueueFullError
+from ray_sched.errors import ConfigError, NotRunningError, QueueFullError
 from ray_sched.ingress.call_reports import CallReport
 from ray_sched.observe.metrics import Sample
 from ray_sched.serialization.values import media_type_of
 from ray_sched.web import event_streams
 from ray_sched.web.app import create_app
 from ray_sched.web.problems import problem_of
-from ray_sched.web.tokens import CallToken, CallTokens
+from ray_sched.web.tokens import CallToken, CallTokens, group_token
 from ray_sched.wire import cloudburst_pb2 as cb
 
 URL = "http://127.0.0.1:8266"
@@ -210,6 +211,28 @@ def test_delays_limits_and_locks_are_parameters() -> None:
 def test_a_form_of_another_site_cannot_call() -> None:
     headers = {**TOKEN, "Sec-Fetch-Site": "same-site", "Sec-Fetch-Dest": "document"}
     assert request("POST", "/functions/f", headers).status_code == 403
+
+
+def test_a_browser_with_a_wrong_token_is_told_what_to_do() -> None:
+    page = request("GET", "/?token=wrong", {"Accept": "text/html"})
+    assert page.status_code == 401 and "<code>ray-sched status</code>" in page.text
+    assert request("GET", "/?token=wrong", {}).json()["status"] == 401
+
+
+@pytest.mark.parametrize(("deadline", "status"), [("1", 412), ("9999999999.5", 200), ("soon", 422)])
+def test_a_request_that_arrives_after_its_deadline_is_refused(deadline: str, status: int) -> None:
+    headers = {**TOKEN, "Ray-Sched-Deadline": deadline}
+    assert request("POST", "/functions/f", headers, json=[]).status_code == status
+
+
+def test_a_persistent_group_keeps_its_token_in_a_private_file(tmp_path: Path) -> None:
+    config, file = Config().replace(**{"kvs.path": str(tmp_path / "kvs.db")}), tmp_path / "kvs.db-token"
+    assert group_token(config) == group_token(config) == file.read_text()
+    assert file.stat().st_mode & 0o077 == 0
+    assert group_token(config.replace(**{"web.token": "own"})) == "own"
+    file.write_text("\n")
+    with pytest.raises(ConfigError, match="is empty"):
+        group_token(config)
 
 
 def test_the_token_in_the_url_sets_a_cookie() -> None:

@@ -1,6 +1,6 @@
 /** What the group's web server answers. Times are Unix seconds unless a name ends in `_ms` or `_s`. */
 
-import { useEffect, useState } from "preact/hooks";
+import { act } from "./connection";
 
 /** Of the last 60 seconds. */
 export interface Rates {
@@ -96,7 +96,8 @@ export interface History {
 export interface Live {
   time: number;
   group: string;
-  queue: { calls: number; oldest_s: number; retrying: number };
+  /** The `calls` wait for an executor. The `held` ones wait for anything else, and are not only on the disk. */
+  queue: { calls: number; oldest_s: number; retrying: number; held: number };
   pauses?: { name: string; held: number }[];
   limits: { name: string; use: string; waiting: number }[];
   /** Those with the most calls. */
@@ -128,6 +129,8 @@ export interface Call {
   id: string;
   name: string;
   state: "waiting" | "running" | "done" | "failed" | "cancelled" | "handed over";
+  /** A block of a map has several. */
+  items: number;
   came_at: number;
   /** In short. Empty until an executor has read them, and if they are hidden. */
   arguments: string;
@@ -212,58 +215,12 @@ export interface Schedule {
   skipped_at: number;
 }
 
-/** An error as problem details (RFC 9457). */
-export class Problem extends Error {
-  constructor(
-    readonly title: string,
-    readonly detail = "",
-    readonly traceback = "",
-    readonly status = 0,
-  ) {
-    super(title);
-  }
-}
+export const cancel = (id: string) => act("DELETE", `calls/${encodeURIComponent(id)}`);
 
-/** Throws a Problem unless the server answers with success. */
-export async function request(path: string, options?: RequestInit): Promise<Response> {
-  const response = await fetch(path, options).catch(() => {
-    throw new Problem("No response from the group", "Check with `ray-sched status` whether it is still running.");
-  });
-  if (response.ok) return response;
-  const { title, detail, traceback } = await response.json().catch(() => ({}));
-  throw new Problem(title ?? `${response.status} ${response.statusText}`, detail, traceback, response.status);
-}
+export const retry = (id: string) => act("POST", `calls/${encodeURIComponent(id)}/retry`);
 
-export const cancel = (id: string) => request(`calls/${encodeURIComponent(id)}`, { method: "DELETE" });
+export const runNow = (id: string) => act("POST", `calls/${encodeURIComponent(id)}/run-now`);
 
-export const retry = (id: string) => request(`calls/${encodeURIComponent(id)}/retry`, { method: "POST" });
-
-export const runNow = (id: string) => request(`calls/${encodeURIComponent(id)}/run-now`, { method: "POST" });
-
-export const runSchedule = (name: string) =>
-  request(`api/schedules/${encodeURIComponent(name)}/run-now`, { method: "POST" });
+export const runSchedule = (name: string) => act("POST", `api/schedules/${encodeURIComponent(name)}/run-now`);
 
 export const isOpen = (call: Pick<Call, "state">) => call.state === "waiting" || call.state === "running";
-
-/** Return the JSON at a path, read again and again for as long as `changes` says so. */
-export function usePolled<T>(path: string, changes: (data: T) => boolean = () => true, period_ms = 1000) {
-  const [answer, setAnswer] = useState<{ data?: T; problem?: Problem }>({});
-  useEffect(() => {
-    let timer = 0;
-    let left = false;
-    const read = async () => {
-      const next: { data?: T; problem?: Problem } = await request(path)
-        .then(async (response) => ({ data: await response.json() }))
-        .catch((problem) => ({ problem }));
-      if (left) return;
-      setAnswer((last) => ({ data: last.data, ...next }));
-      if (!next.data || changes(next.data)) timer = setTimeout(read, next.data ? period_ms : 1000);
-    };
-    read();
-    return () => {
-      left = true;
-      clearTimeout(timer);
-    };
-  }, [path]);
-  return answer;
-}

@@ -1,9 +1,7 @@
 /** The attempts of the timeline, and what follows from them. Times are Unix milliseconds. */
 
-import { useEffect, useState } from "preact/hooks";
-import { type Problem, request } from "./api";
+import { read, usePolled } from "./connection";
 
-const PERIOD_MS = 1000;
 const PROGRAM_LENGTH = 16;
 const BETWEEN_RUNS_MS = 60_000;
 
@@ -24,9 +22,17 @@ export interface Attempt {
   outcome: "done" | "failed" | "cancelled" | "running";
   items: number;
   inputs: string[];
+  /** How many executors of its node it holds, including its own. */
+  width: number;
+  /** In short. Only a slow item of a map has them. */
+  arguments: string;
+  /** True for a copy from `heldBy`, in the lane of an executor that the attempt holds. */
+  isHeld?: boolean;
 }
 
 export interface Recorded {
+  /** Changes at a restart. */
+  epoch: string;
   /** About in the order of their ends. Running ones come last. */
   attempts: Attempt[];
   /** The present ones, and when each has joined, in microseconds. */
@@ -36,10 +42,24 @@ export interface Recorded {
 }
 
 /** The first fields of `Attempt` in `ray_sched/observe/timeline.py`. */
-type Row = [string, string, string, number, number, Attempt["outcome"], number, number, number, number, string[], string];
+type Row = [
+  id: string,
+  name: string,
+  executor: string,
+  start_us: number,
+  run_us: number,
+  outcome: Attempt["outcome"],
+  held_us: number,
+  queued_us: number,
+  fetch_us: number,
+  items: number,
+  inputs: string[],
+  dag_call: string,
+  width: number,
+  given: string,
+];
 
 interface Page extends Omit<Recorded, "attempts"> {
-  epoch: string;
   next: number;
   has_more: boolean;
   kept: number;
@@ -48,7 +68,8 @@ interface Page extends Omit<Recorded, "attempts"> {
 }
 
 function attemptOf(row: Row): Attempt {
-  const [id, name, executor, start_us, run_us, outcome, held_us, queued_us, fetch_us, items, inputs, dag_call] = row;
+  const [id, name, executor, start_us, run_us, outcome, held_us, queued_us, fetch_us, items, inputs, dag_call, width, given] =
+    row;
   return {
     id,
     call: dag_call || id,
@@ -63,6 +84,8 @@ function attemptOf(row: Row): Attempt {
     outcome,
     items,
     inputs,
+    width,
+    arguments: given,
   };
 }
 
@@ -72,11 +95,11 @@ let copy = { epoch: "", next: 0, ended: [] as Attempt[], recorded: undefined as 
 export const attemptsOf = (call: string) => copy.ended.filter((each) => each.call === call);
 
 /** Read the new attempts. The result is the same object as before if nothing has changed. */
-async function readNews(): Promise<Recorded> {
+async function readNews(path: string): Promise<Recorded> {
   let { epoch, next, ended, recorded } = copy;
   let page: Page;
   for (;;) {
-    page = await (await request(`api/timeline?first=${next}`)).json();
+    page = await read<Page>(`${path}?first=${next}`);
     if (page.epoch !== epoch && next) {
       [epoch, next, ended, recorded] = [page.epoch, 0, [], undefined];
       continue;
@@ -88,33 +111,15 @@ async function readNews(): Promise<Recorded> {
   if (ended.length > page.kept) ended = ended.slice(ended.length - page.kept);
   const { executors, programs, dropped, running } = page;
   const hasNews = ended !== copy.ended || running.length || recorded?.attempts.length !== ended.length;
-  if (!recorded || hasNews || JSON.stringify(executors) !== JSON.stringify(recorded.executors))
-    recorded = { attempts: ended.concat(running.map(attemptOf)), executors, programs, dropped };
+  if (recorded?.epoch !== epoch || hasNews || JSON.stringify(executors) !== JSON.stringify(recorded.executors))
+    recorded = { epoch, attempts: ended.concat(running.map(attemptOf)), executors, programs, dropped };
   copy = { epoch, next, ended, recorded };
   return recorded;
 }
 
 export function useRecorded() {
-  const [state, setState] = useState<{ recorded?: Recorded; problem?: Problem }>({ recorded: copy.recorded });
-  useEffect(() => {
-    let timer = 0;
-    let left = false;
-    const read = async () => {
-      const next = await readNews().then(
-        (recorded) => ({ recorded }),
-        (problem) => ({ recorded: copy.recorded, problem }),
-      );
-      if (left) return;
-      setState(next);
-      timer = setTimeout(read, PERIOD_MS);
-    };
-    read();
-    return () => {
-      left = true;
-      clearTimeout(timer);
-    };
-  }, []);
-  return state;
+  const { data = copy.recorded, problem } = usePolled("api/timeline", { get: readNews });
+  return { recorded: data, problem };
 }
 
 export interface Span {
@@ -175,6 +180,40 @@ export function busyTime(attempts: Attempt[], { from, to }: Span) {
     until = Math.max(until, end);
   }
   return total;
+}
+
+/**
+ * Return bars for the executors of one node that wide attempts hold besides their own.
+ *
+ * The scheduler only counts held executors. So any idle ones stand for them.
+ */
+export function heldBy(attempts: Attempt[], executors: string[]): Attempt[] {
+  if (!attempts.some((each) => each.width > 1)) return [];
+  const byStart = [...attempts].sort((a, b) => a.start - b.start);
+  const times = new Float64Array(new Set(attempts.flatMap(({ start, end }) => [start, end]))).sort();
+  const bars: Attempt[] = [];
+  const latest = new Map<string, { holder: Attempt; bar: Attempt }>();
+  let running: Attempt[] = [];
+  let started = 0;
+  times.subarray(1).forEach((end, position) => {
+    const start = times[position]!;
+    while (started < byStart.length && byStart[started]!.start <= start) running.push(byStart[started++]!);
+    running = running.filter((each) => each.end > start);
+    const busy = groupBy(running, (each) => each.executor);
+    const idle = executors.filter((executor) => !busy.has(executor));
+    for (const own of busy.values()) {
+      const holder = own.reduce((widest, each) => (each.width > widest.width ? each : widest));
+      for (const executor of idle.splice(0, holder.width - 1)) {
+        const before = latest.get(executor);
+        if (before?.holder === holder && before.bar.end === start) before.bar.end = end;
+        else {
+          bars.push({ ...holder, executor, start, end, fetch: 0, isHeld: true });
+          latest.set(executor, { holder, bar: bars.at(-1)! });
+        }
+      }
+    }
+  });
+  return bars;
 }
 
 export function longest(attempts: Attempt[], count: number) {

@@ -1,5 +1,5 @@
 import { useEffect, useRef, useState } from "preact/hooks";
-import { Problem, request } from "./api";
+import { Problem, act } from "./connection";
 import { Code } from "./examples";
 import { duration } from "./format";
 import { ProblemBox } from "./problem";
@@ -26,6 +26,7 @@ export function CallForm({ path, hint, example }: Props) {
 
   const submit = async (event: Event) => {
     event.preventDefault();
+    if (running) return;
     setRunning(true);
     setResult(await call(path, given).catch((problem: Problem) => problem));
     setRunning(false);
@@ -46,7 +47,7 @@ export function CallForm({ path, hint, example }: Props) {
           onKeyDown={submitByKey}
         />
       </label>
-      <button class="main" disabled={running}>
+      <button class="main" aria-disabled={running}>
         {running ? "Running…" : "Call"}
       </button>
       <div role="status">
@@ -68,8 +69,7 @@ async function call(path: string, given: string): Promise<Result> {
     throw new Problem("The arguments are not valid JSON", (error as Error).message);
   }
   const began = performance.now();
-  const headers = { "Content-Type": "application/json" };
-  const response = await request(path, { method: "POST", headers, body: given });
+  const response = await act("POST", path, { json: given, isLong: true });
   const body = await response.blob();
   return { type: body.type, body, text: await body.text(), took_ms: performance.now() - began };
 }

@@ -1,13 +1,17 @@
-import { useState } from "preact/hooks";
-import { type Call, type CallDetails, type Problem, type Step, cancel, isOpen, retry, runNow, usePolled } from "./api";
-import { attemptsOf } from "./attempts";
-import { clock, duration, exactMoment, tickStep } from "./format";
+import { ActionButton } from "./action_button";
+import { type Call, type CallDetails, type Live, type Step, cancel, isOpen, retry, runNow } from "./api";
+import { type Attempt, attemptsOf, length } from "./attempts";
+import { serverTime, usePolled } from "./connection";
+import { counted, duration, exactMoment, moment, tickStep } from "./format";
+import { LiveList } from "./live_list";
 import { ProblemBox } from "./problem";
 import { ProgressBar } from "./progress";
+import { linkToCall, queryOf, replaceQuery } from "./route";
+import { Waiting } from "./waiting";
 
-export function CallsPage() {
-  const [search, setSearch] = useState("");
-  const [state, setState] = useState("");
+export function CallsPage({ live, query }: { live: Live; query: URLSearchParams }) {
+  const search = query.get("search") ?? "";
+  const state = query.get("state") ?? "";
   return (
     <>
       <h1>Calls</h1>
@@ -16,9 +20,10 @@ export function CallsPage() {
         aria-label="Search calls"
         placeholder="Search by function, id, executor or error"
         value={search}
-        onInput={(event) => setSearch(event.currentTarget.value)}
+        onInput={(event) => replaceQuery({ search: event.currentTarget.value, state })}
       />
-      <StateFilter state={state} onChange={setState} />
+      <StateFilter state={state} onChange={(state) => replaceQuery({ search, state })} />
+      <Waiting live={live}>This list has the latest calls, and no jobs that wait on the disk.</Waiting>
       <CallTable key={state} search={search} state={state} limit={100} />
     </>
   );
@@ -40,49 +45,56 @@ type Wanted = { search?: string; name?: string; state?: string; limit: number };
 
 /** The latest calls, as they come. */
 export function CallTable({ limit, ...wanted }: Wanted) {
-  const { data, problem } = usePolled<{ calls: Call[] }>(
-    `api/calls?${new URLSearchParams({ ...wanted, limit: `${limit}` })}`,
+  const { data, source, problem } = usePolled<{ calls: Call[] }>(
+    `api/calls?${queryOf({ ...wanted, limit: `${limit}` })}`,
   );
-  if (problem) return <ProblemBox {...problem} />;
-  if (!data) return <Loading />;
-  if (!data.calls.length) return <p class="card muted">No recent calls</p>;
   return (
-    <div class="card table">
-      <table>
-        <thead>
-          <tr>
-            <th>State</th>
-            <th>Call</th>
-            <th class="wide">Submitted</th>
-            <th class="number wide">Queue time</th>
-            <th class="wide">Executor</th>
-            <th class="number">Run time</th>
-          </tr>
-        </thead>
-        <tbody>
-          {data.calls.map((call) => (
-            <tr key={call.id} class="linked">
-              <td>
-                <State of={call.state} />
-              </td>
-              <td class="name">
-                <a href={`#/calls/${encodeURIComponent(call.id)}`}>{call.name}</a>
-                {call.arguments && <code class="muted">({call.arguments})</code>}
-                <Attempts call={call} />
-                {call.progress && <ProgressBar of={call.progress} />}
-                {call.error && <small class="red">{call.error}</small>}
-              </td>
-              <td class="wide">{clock(call.came_at)}</td>
-              <td class="number wide">{duration(call.waited_ms)}</td>
-              <td class="wide">{call.executor}</td>
-              <td class="number">{isOpen(call) ? <CancelButton call={call} /> : duration(call.ran_ms)}</td>
-            </tr>
-          ))}
-        </tbody>
-      </table>
-    </div>
+    <>
+      {problem && <ProblemBox {...problem} />}
+      {!data && !problem && <Loading />}
+      {data && (
+        <LiveList
+          key={source}
+          classes="linked"
+          columns={[
+            ["State"],
+            ["Call", "name"],
+            ["Submitted", "wide"],
+            ["Queue time", "number wide"],
+            ["Executor", "wide"],
+            ["Run time", "actions"],
+          ]}
+          rows={data.calls}
+          keyOf={({ id }) => id}
+          cells={(call) => [
+            <State of={call.state} />,
+            <Description call={call} />,
+            moment(call.came_at),
+            duration(call.waited_ms),
+            call.executor,
+            isOpen(call) ? <CancelButton call={call} /> : duration(call.ran_ms),
+          ]}
+          empty="No recent calls"
+        />
+      )}
+    </>
   );
 }
+
+const Description = ({ call }: { call: Call }) => (
+  <>
+    <a href={linkToCall(call.id)}>{call.name}</a>
+    {call.arguments && <code class="muted">({call.arguments})</code>}
+    <Block call={call} />
+    <Attempts call={call} />
+    {call.progress && <ProgressBar of={call.progress} />}
+    {call.error && <small class="red">{call.error}</small>}
+  </>
+);
+
+/** Nothing for a single call. */
+const Block = ({ call }: { call: Call }) =>
+  call.items > 1 ? <small class="muted">the first of a block of {counted(call.items, "item")}</small> : null;
 
 const SIGNS = { waiting: "◷", running: "▶", done: "✓", failed: "✕", cancelled: "⊘", "handed over": "→" };
 
@@ -96,41 +108,44 @@ export const State = ({ of }: { of: Call["state"] }) => (
 function Attempts({ call: { state, attempts, next_attempt_at, waits_for } }: { call: Call }) {
   if (waits_for) return <small class="muted">waiting for {waits_for}</small>;
   if (state !== "waiting") return attempts > 1 ? <small class="muted">attempt {attempts}</small> : null;
-  const when = next_attempt_at ? `starts at ${clock(next_attempt_at)}` : "is waiting for an executor";
+  const when = next_attempt_at ? `starts at ${moment(next_attempt_at)}` : "is waiting for an executor";
   return attempts > 0 ? <small class="muted">{`attempt ${attempts + 1} ${when}`}</small> : null;
 }
 
 export const CancelButton = ({ call }: { call: Pick<Call, "id" | "name"> }) => (
-  <OnceButton text="Cancel" of={call.name} act={() => cancel(call.id)} />
+  <ActionButton of={call.name} act={() => cancel(call.id)}>
+    Cancel
+  </ActionButton>
 );
 
-/** A button that sends one request, and shows its problem. */
-export function OnceButton({ text, of, act }: { text: string; of: string; act: () => Promise<unknown> }) {
-  const [problem, setProblem] = useState<Problem>();
-  const [sent, setSent] = useState(false);
-  if (problem) return <small class="red">{problem.detail || problem.title}</small>;
-  const onClick = () => {
-    setSent(true);
-    act().catch(setProblem);
-  };
-  return (
-    <button type="button" disabled={sent} onClick={onClick} aria-label={`${text} ${of}`}>
-      {text}
-    </button>
-  );
-}
+type ButtonsProps = { call: Pick<Call, "id" | "name" | "state">; canRetry: boolean; canRunNow: boolean };
+
+/** Cancel has a place of its own. If the call ends under the pointer, no other button moves there. */
+export const CallButtons = ({ call, canRetry, canRunNow }: ButtonsProps) => (
+  <span class="buttons">
+    {(canRetry || canRunNow) && (
+      <ActionButton key={canRetry} of={call.name} act={() => (canRetry ? retry : runNow)(call.id)}>
+        {canRetry ? "Retry" : "Run now"}
+      </ActionButton>
+    )}
+    <span class="cancel">{isOpen(call) && <CancelButton call={call} />}</span>
+  </span>
+);
 
 export function CallPage({ id }: { id: string }) {
   const path = `api/calls/${encodeURIComponent(id)}`;
-  const { data: call, problem } = usePolled<CallDetails>(path, (call) => isOpen(call) || call.can_retry);
+  const { data: call, problem } = usePolled<CallDetails>(path, { changes: (call) => isOpen(call) || call.can_retry });
+  const attempts = attemptsOf(id);
   const back = (
     <p>
       <a href="#/calls">Calls</a>
     </p>
   );
-  if (!call && problem?.status === 404 && attemptsOf(id).length) return [back, <OldCall id={id} />];
+  if (!call && problem?.status === 404 && attempts.length) return [back, <OldCall id={id} attempts={attempts} />];
   if (!call) return problem ? [back, <ProblemBox {...problem} />] : [back, <Loading />];
-  const happened = call.events.filter(({ text }) => !call.why.includes(text));
+  // The executor may have forgotten a slow item of a map, which the timeline still has.
+  const given = call.arguments || attempts.at(-1)?.arguments;
+  const forgotten = call.ran_ms === null ? attempts.map(stepOf) : [];
   // Errors of earlier attempts are only in the timeline.
   const failed = call.error && call.steps.filter((step) => step.error.startsWith(call.error)).at(-1);
   return (
@@ -138,14 +153,11 @@ export function CallPage({ id }: { id: string }) {
       {back}
       <header class="title">
         <h1>{call.name}</h1>
-        {call.arguments && <code class="muted">({call.arguments})</code>}
+        {given && <code class="muted">({given})</code>}
         <State of={call.state} />
+        <Block call={call} />
         <Attempts call={call} />
-        {call.can_retry && <OnceButton key={call.came_at} text="Retry" of={call.name} act={() => retry(call.id)} />}
-        {call.can_run_now && (
-          <OnceButton key={call.attempts} text="Run now" of={call.name} act={() => runNow(call.id)} />
-        )}
-        {isOpen(call) && <CancelButton call={call} />}
+        <CallButtons call={call} canRetry={call.can_retry} canRunNow={call.can_run_now} />
       </header>
       <p class="muted">
         Call <code>{call.id}</code>
@@ -159,7 +171,7 @@ export function CallPage({ id }: { id: string }) {
           ))}
         </section>
       )}
-      <Timeline call={call} />
+      <Timeline call={{ ...call, steps: [...call.steps, ...forgotten] }} />
       {failed ? (
         <ProblemBox
           title={failed.error}
@@ -177,7 +189,7 @@ export function CallPage({ id }: { id: string }) {
       )}
       <h2>Events</h2>
       <ol class="card events">
-        {happened.map(({ time, text }) => (
+        {call.events.map(({ time, text }) => (
           <li>
             <time>{exactMoment(time)}</time> {text}
           </li>
@@ -188,8 +200,7 @@ export function CallPage({ id }: { id: string }) {
 }
 
 /** What the timeline has of a call that is too old for the recent history. */
-function OldCall({ id }: { id: string }) {
-  const attempts = attemptsOf(id);
+function OldCall({ id, attempts }: { id: string; attempts: Attempt[] }) {
   return (
     <>
       <h1>{[...new Set(attempts.map((each) => each.name))].join(", ")}</h1>
@@ -201,8 +212,9 @@ function OldCall({ id }: { id: string }) {
           <li>
             <time>{exactMoment(each.start / 1000)}</time>
             <span>
-              <State of={each.outcome} /> {each.name} ran on {each.executor} for {duration(each.end - each.start)},
-              after {duration(each.start - each.ready)} in the queue
+              <State of={each.outcome} /> {each.name}
+              {each.arguments && `(${each.arguments})`} ran on {each.executor} for {duration(length(each))}, after{" "}
+              {duration(each.start - each.ready)} in the queue
             </span>
           </li>
         ))}
@@ -213,7 +225,9 @@ function OldCall({ id }: { id: string }) {
 
 /** A bar for each step, on one scale. */
 function Timeline({ call }: { call: CallDetails }) {
-  const start = (step: Step) => 1000 * (step.began_at - call.came_at);
+  // A job that was retried has steps from before its latest submission.
+  const origin = Math.min(...call.steps.map((step) => step.began_at));
+  const start = (step: Step) => 1000 * (step.began_at - origin);
   const end = (step: Step) => start(step) + step.took_ms;
   const steps = call.state === "running" ? [...call.steps, runningStep(call)] : call.steps;
   const total = Math.max(0.001, ...steps.map(end));
@@ -251,6 +265,11 @@ function Timeline({ call }: { call: CallDetails }) {
 /** Return what lasts since the last step ended. */
 function runningStep(call: CallDetails): Step {
   const began_at = Math.max(...call.steps.map((step) => step.began_at + step.took_ms / 1000));
-  const took_ms = Math.max(0, Date.now() - 1000 * began_at);
+  const took_ms = 1000 * Math.max(0, serverTime() - began_at);
   return { what: call.name, executor: call.executor, began_at, took_ms, error: "", traceback: "" };
+}
+
+function stepOf(attempt: Attempt): Step {
+  const { name: what, executor, start } = attempt;
+  return { what, executor, began_at: start / 1000, took_ms: length(attempt), error: "", traceback: "" };
 }

@@ -18,23 +18,24 @@ export function duration(ms: number | null): string {
 /** Return a latency, which is 0 if nothing ran. */
 export const latency = (ms: number) => duration(ms || null);
 
+export const counted = (count: number, what: string) => `${number(count)} ${what}${count === 1 ? "" : "s"}`;
+
 // Making a format is slow, and a list shows hundreds of times each second.
-const TIME = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+const CLOCK = { hour: "2-digit", minute: "2-digit", second: "2-digit", timeZoneName: "short" } as const;
+const TIME = new Intl.DateTimeFormat("en-GB", CLOCK);
+const EXACT_TIME = new Intl.DateTimeFormat("en-GB", { ...CLOCK, fractionalSecondDigits: 3 });
 const DAY = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
 const LATEST_MS = 8.64e15; // a format throws after this
 
-export const clock = (unix_s: number) => TIME.format(Math.min(unix_s * 1000, LATEST_MS));
-
-/** With the date, unless that is today. 0 is no time. */
-export function moment(unix_s: number): string {
-  if (!unix_s) return "–";
-  const date = DAY.format(Math.min(unix_s * 1000, LATEST_MS));
-  return date === DAY.format() ? clock(unix_s) : `${date}, ${clock(unix_s)}`;
+/** Return a time in the browser's zone, with the name of that zone. It has a date unless that is today. 0 is no time. */
+export function moment(unix_s: number, time = TIME): string {
+  if (!(unix_s > 0)) return "–";
+  const ms = Math.min(unix_s * 1000, LATEST_MS);
+  return DAY.format(ms) === DAY.format() ? time.format(ms) : `${DAY.format(ms)}, ${time.format(ms)}`;
 }
 
 /** With milliseconds. */
-export const exactMoment = (unix_s: number) =>
-  `${moment(unix_s)}.${String(Math.floor((unix_s % 1) * 1000)).padStart(3, "0")}`;
+export const exactMoment = (unix_s: number) => moment(unix_s, EXACT_TIME);
 
 /** Return a round distance between the marks of a scale, so that a span has fewer than `most` of them. */
 export function tickStep(span: number, most: number) {

@@ -1,12 +1,15 @@
 import { useRef, useState } from "preact/hooks";
-import { type Dag, type FunctionInfo, type Live, type Problem, type Rates, request } from "./api";
+import type { Dag, Live, Rates } from "./api";
 import { CallForm } from "./call_form";
 import { CallTable } from "./calls";
+import { type Problem, act } from "./connection";
 import { FirstDag, FirstFunction } from "./examples";
 import { latency, number, title } from "./format";
 import { DagGraph } from "./graph";
-import { PauseButton } from "./pauses";
-import { ProblemBox } from "./problem";
+import { LiveList } from "./live_list";
+import { PauseButton, PauseTable, pauseOf } from "./pauses";
+import { Errors, ProblemBox } from "./problem";
+import { Waiting } from "./waiting";
 
 export function FunctionsPage({ live }: { live: Live }) {
   return (
@@ -15,11 +18,9 @@ export function FunctionsPage({ live }: { live: Live }) {
         <h1>Functions</h1>
         <a href="docs">HTTP API</a>
       </header>
-      {live.functions.length ? (
-        <FunctionTable functions={live.functions} />
-      ) : (
-        <FirstFunction group={live.group} />
-      )}
+      <PauseTable live={live} />
+      <Waiting live={live}>The column Queued has only the calls that wait for an executor.</Waiting>
+      {live.functions.length ? <FunctionTable live={live} /> : <FirstFunction group={live.group} />}
       <h2>DAGs</h2>
       {live.dags.length === 0 && <FirstDag group={live.group} />}
       {live.dags.map((dag) => (
@@ -37,41 +38,43 @@ export function FunctionsPage({ live }: { live: Live }) {
   );
 }
 
-const FunctionTable = ({ functions }: { functions: FunctionInfo[] }) => (
-  <div class="card table">
-    <table>
-      <thead>
-        <tr>
-          <th>Function</th>
-          <th class="number">Done</th>
-          <th class="number">Waiting</th>
-          <th class="number">Failed runs</th>
-          <th class="number wide">Calls/s</th>
-          <th class="number wide">Errors/s</th>
-          <th class="number wide">Run p50</th>
-          <th class="number wide">Run p99</th>
-        </tr>
-      </thead>
-      <tbody>
-        {functions.map(({ name, signature, done, waiting, failed, ...rates }) => (
-          <tr key={name} class="linked">
-            <td class="name">
-              <a href={`#/functions/${encodeURIComponent(name)}`}>{name}</a>
-              <code class="muted">{signature}</code>
-            </td>
-            <td class="number">{done.toLocaleString("en")}</td>
-            <td class="number">{waiting.toLocaleString("en")}</td>
-            <td class={failed ? "number red" : "number"}>{failed.toLocaleString("en")}</td>
-            <td class="number wide">{number(rates.calls_per_s)}</td>
-            <td class={`number wide ${rates.errors_per_s ? "red" : ""}`}>{number(rates.errors_per_s)}</td>
-            <td class="number wide">{latency(rates.p50_ms)}</td>
-            <td class="number wide">{latency(rates.p99_ms)}</td>
-          </tr>
-        ))}
-      </tbody>
-    </table>
-  </div>
+const FunctionTable = ({ live }: { live: Live }) => (
+  <LiveList
+    classes="linked"
+    columns={[
+      ["Function", "name"],
+      ["Done", "number"],
+      ["Queued", "number"],
+      ["Failed runs", "number"],
+      ["Calls/s", "number wide"],
+      ["Errors/s", "number wide"],
+      ["Run p50", "number wide"],
+      ["Run p99", "number wide"],
+    ]}
+    rows={live.functions}
+    keyOf={({ name }) => name}
+    cells={({ name, signature, done, waiting, failed, ...rates }) => [
+      <>
+        <a href={`#/functions/${encodeURIComponent(name)}`}>{name}</a>
+        <Paused live={live} name={name} />
+        <code class="muted">{signature}</code>
+      </>,
+      number(done),
+      number(waiting),
+      <Errors count={failed} />,
+      number(rates.calls_per_s),
+      <Errors count={rates.errors_per_s} />,
+      latency(rates.p50_ms),
+      latency(rates.p99_ms),
+    ]}
+  />
 );
+
+/** Nothing unless the function is paused. */
+function Paused({ live, name }: { live: Live; name: string }) {
+  const pause = pauseOf(live, name);
+  return pause ? <small class="amber">paused, {number(pause.held)} held</small> : null;
+}
 
 const RatesLine = ({ calls_per_s, errors_per_s, p50_ms, p99_ms, time }: Rates & { time: string }) => (
   <p class="muted">
@@ -91,6 +94,7 @@ export function FunctionPage({ live, name }: { live: Live; name: string }) {
       <header class="title">
         <h1>{name}</h1>
         <code class="muted">{found.signature}</code>
+        <Paused live={live} name={name} />
         <PauseButton live={live} name={name} />
       </header>
       <RatesLine {...found} time="run time" />
@@ -107,6 +111,7 @@ export function FunctionPage({ live, name }: { live: Live; name: string }) {
         </p>
       )}
       <h2>Recent calls</h2>
+      <Waiting live={live}>These numbers are those of all functions.</Waiting>
       <CallTable name={name} limit={10} />
     </>
   );
@@ -160,7 +165,7 @@ function DeleteButton({ dag }: { dag: Dag }) {
   const dialog = useRef<HTMLDialogElement>(null);
   const [problem, setProblem] = useState<Problem>();
   const remove = () =>
-    request(`dags/${encodeURIComponent(dag.name)}`, { method: "DELETE" }).then(() => {
+    act("DELETE", `dags/${encodeURIComponent(dag.name)}`).then(() => {
       location.hash = "#/functions";
     }, setProblem);
   return (

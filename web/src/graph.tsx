@@ -6,6 +6,9 @@ import { Load } from "./load";
 
 const NODE_HEIGHT = 84;
 const MARGIN = 4;
+// On a narrow screen, the text of a node wraps.
+const LINE_HEIGHT = 22;
+const LINE_LETTERS = 13;
 
 interface Point {
   x: number;
@@ -16,6 +19,8 @@ interface Box extends Point {
   width: number;
   height: number;
 }
+
+const nameWithin = (dag: Dag, name: string) => title(name).replace(`${title(dag.name)}/`, "");
 
 /** The functions of a DAG, drawn, with what they do now. */
 export function DagGraph({ dag, functions }: { dag: Dag; functions: FunctionInfo[] }) {
@@ -47,7 +52,7 @@ export function DagGraph({ dag, functions }: { dag: Dag; functions: FunctionInfo
           <Node
             key={name}
             name={title(name)}
-            shown={title(name).replace(`${title(dag.name)}/`, "")}
+            shown={nameWithin(dag, name)}
             box={box}
             rates={functions.find((each) => each.name === title(name))}
             pins={dag.pinned_on[name] ?? []}
@@ -100,7 +105,9 @@ function arrange(dag: Dag, isNarrow: boolean) {
   const space = { nodesep: 20, ranksep: 48, marginx: MARGIN, marginy: MARGIN };
   graph.setGraph({ rankdir: isNarrow ? "TB" : "LR", ...space });
   graph.setDefaultEdgeLabel(() => ({}));
-  for (const name of dag.functions) graph.setNode(name, { width: isNarrow ? 150 : 196, height: NODE_HEIGHT });
+  const lines = Math.ceil(Math.max(...dag.functions.map((name) => nameWithin(dag, name).length)) / LINE_LETTERS);
+  const [width, height] = isNarrow ? [150, NODE_HEIGHT + lines * LINE_HEIGHT] : [196, NODE_HEIGHT];
+  for (const name of dag.functions) graph.setNode(name, { width, height });
   for (const [from, to] of dag.links) graph.setEdge(from, to);
   layout(graph);
   const box = (name: string) => graph.node(name) as Box;

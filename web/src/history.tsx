@@ -1,12 +1,14 @@
-import { useState } from "preact/hooks";
-import { type Counts, type History, usePolled } from "./api";
+import type { Counts, History } from "./api";
 import { Loading } from "./calls";
 import { Chart, type Line } from "./chart";
+import { usePolled } from "./connection";
 import { duration, moment, number } from "./format";
 import { JobTable } from "./jobs";
-import { ProblemBox } from "./problem";
+import { LiveList } from "./live_list";
+import { Errors, ProblemBox } from "./problem";
+import { queryOf, replaceQuery } from "./route";
 
-const SPANS = { "1 hour": 60, "12 hours": 720, "24 hours": 1440, "7 days": 10_080 };
+const SPANS = { "1 hour": "60", "12 hours": "720", "24 hours": "1440", "7 days": "10080" };
 const PERIOD_MS = 10_000;
 
 const seconds = (value: number) => duration(1000 * value);
@@ -18,10 +20,10 @@ const CHARTS: { title: string; format: (value: number) => string; lines: Line<Co
 ];
 
 /** What has happened to the calls of one function, or of all. */
-export function HistoryPage({ name }: { name: string }) {
-  const [minutes, setMinutes] = useState(SPANS["24 hours"]);
-  const query = new URLSearchParams({ minutes: `${minutes}`, function: name });
-  const { data, problem } = usePolled<History>(`api/history?${query}`, () => true, PERIOD_MS);
+export function HistoryPage({ name, query }: { name: string; query: URLSearchParams }) {
+  const minutes = query.get("minutes") ?? SPANS["24 hours"];
+  const path = `api/history?${queryOf({ minutes, function: name })}`;
+  const { data, source, problem } = usePolled<History>(path, { period_ms: PERIOD_MS });
   return (
     <>
       {name && (
@@ -32,12 +34,13 @@ export function HistoryPage({ name }: { name: string }) {
       <h1>History{name && ` of ${name}`}</h1>
       <fieldset class="filters" aria-label="Time span">
         {Object.entries(SPANS).map(([text, each]) => (
-          <button type="button" aria-pressed={each === minutes} onClick={() => setMinutes(each)}>
+          <button type="button" aria-pressed={each === minutes} onClick={() => replaceQuery({ minutes: each })}>
             {text}
           </button>
         ))}
       </fieldset>
-      {problem ? <ProblemBox {...problem} /> : data ? <Report history={data} name={name} /> : <Loading />}
+      {problem && <ProblemBox {...problem} />}
+      {data && source === path ? <Report history={data} name={name} /> : !problem && <Loading />}
     </>
   );
 }
@@ -61,7 +64,7 @@ function Report({ history: { since, step_s, steps, functions }, name }: { histor
       </p>
       <section aria-label="Functions">
         <h2>Functions</h2>
-        {functions.length ? <FunctionTable functions={functions} /> : <p class="card muted">No calls</p>}
+        <FunctionTable functions={functions} />
       </section>
       <section aria-label="Failed jobs">
         <h2>Failed jobs</h2>
@@ -72,32 +75,26 @@ function Report({ history: { since, step_s, steps, functions }, name }: { histor
 }
 
 const FunctionTable = ({ functions }: Pick<History, "functions">) => (
-  <div class="card table">
-    <table>
-      <thead>
-        <tr>
-          <th>Function</th>
-          <th class="number">Calls</th>
-          <th class="number">Failed</th>
-          <th class="number wide">Retries</th>
-          <th class="number wide">Mean wait</th>
-          <th class="number wide">Longest wait</th>
-        </tr>
-      </thead>
-      <tbody>
-        {functions.map((each) => (
-          <tr key={each.name} class="linked">
-            <td class="name">
-              <a href={`#/history/${encodeURIComponent(each.name)}`}>{each.name}</a>
-            </td>
-            <td class="number">{number(each.calls)}</td>
-            <td class={`number ${each.failed ? "red" : ""}`}>{number(each.failed)}</td>
-            <td class="number wide">{number(each.retries)}</td>
-            <td class="number wide">{each.calls ? seconds(each.waited_s / each.calls) : "–"}</td>
-            <td class="number wide">{seconds(each.longest_wait_s)}</td>
-          </tr>
-        ))}
-      </tbody>
-    </table>
-  </div>
+  <LiveList
+    classes="linked"
+    columns={[
+      ["Function", "name"],
+      ["Calls", "number"],
+      ["Failed", "number"],
+      ["Retries", "number wide"],
+      ["Mean wait", "number wide"],
+      ["Longest wait", "number wide"],
+    ]}
+    rows={functions}
+    keyOf={({ name }) => name}
+    cells={(each) => [
+      <a href={`#/history/${encodeURIComponent(each.name)}`}>{each.name}</a>,
+      number(each.calls),
+      <Errors count={each.failed} />,
+      number(each.retries),
+      each.calls ? seconds(each.waited_s / each.calls) : "–",
+      seconds(each.longest_wait_s),
+    ]}
+    empty="No calls"
+  />
 );

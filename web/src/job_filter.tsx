@@ -1,10 +1,14 @@
 /** The filter of the list of jobs, which is part of the URL, and what acts on all jobs that match it. */
 
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
-import { type JobSummary, type Problem, request, usePolled } from "./api";
+import { ActionButton } from "./action_button";
+import type { JobSummary } from "./api";
 import { StateFilter } from "./calls";
-import { moment, number } from "./format";
+import { type Problem, act, read, usePolled } from "./connection";
+import { counted, moment, number } from "./format";
+import { LiveList } from "./live_list";
 import { ProblemBox } from "./problem";
+import { queryOf } from "./route";
 
 const LABELS = { state: "State", function: "Function", error_type: "Error type", search: "Text", since: "Since" };
 const NAMES = Object.keys(LABELS) as (keyof typeof LABELS)[];
@@ -16,15 +20,11 @@ export type Filter = Partial<Record<keyof typeof LABELS, string>>;
 export const filterIn = (query: URLSearchParams): Filter =>
   Object.fromEntries(NAMES.map((name) => [name, query.get(name) ?? ""]));
 
-/** Return a query string without the empty values. */
-export const queryOf = (values: Record<string, string>) =>
-  `${new URLSearchParams(Object.entries(values).filter(([, value]) => value))}`;
-
 export const linkTo = (filter: Filter, page = "") => `#/jobs?${queryOf({ ...filter, page })}`;
 
 const summaryPath = (filter: Filter) => `api/jobs/summary?${queryOf(filter)}`;
-const useSummary = (filter: Filter) => usePolled<JobSummary>(summaryPath(filter), () => true, SUMMARY_MS).data;
-const jobs = (count: number) => `${number(count)} ${count === 1 ? "job" : "jobs"}`;
+const useSummary = (filter: Filter) => usePolled<JobSummary>(summaryPath(filter), { period_ms: SUMMARY_MS }).data;
+const jobs = (count: number) => counted(count, "job");
 const described = (filter: Filter, name: keyof Filter) =>
   `${LABELS[name]}: ${name === "since" ? moment(Number(filter.since)) : filter[name]}`;
 
@@ -32,47 +32,34 @@ const described = (filter: Filter, name: keyof Filter) =>
 export function FailureTable() {
   const summary = useSummary({ state: "failed" });
   const [showsAll, setShowsAll] = useState(false);
-  if (!summary?.failed) return null;
-  const shown = showsAll ? summary.failures : summary.failures.slice(0, SHOWN_FAILURES);
+  const failures = summary?.failures ?? [];
+  const shown = showsAll ? failures : failures.slice(0, SHOWN_FAILURES);
   return (
-    <section aria-label="Failed jobs">
-      <h2>
-        Failed jobs{" "}
-        <small>
-          <a href={linkTo({ state: "failed" })}>{number(summary.failed)} in total</a>
-        </small>
-      </h2>
-      <div class="card table">
-        <table>
-          <thead>
-            <tr>
-              <th>Function and latest error of each type</th>
-              <th class="wide">Latest</th>
-              <th class="number">Count</th>
-            </tr>
-          </thead>
-          <tbody>
-            {shown.map(({ function: name, error_type, count, last_at, last_error }) => (
-              <tr key={`${name} ${error_type}`} class="linked">
-                <td class="name whole">
-                  <a href={linkTo({ state: "failed", function: name, error_type })}>{name}</a>
-                  <small class="red">{last_error}</small>
-                </td>
-                <td class="wide">{moment(last_at)}</td>
-                <td class="number">{number(count)}</td>
-              </tr>
-            ))}
-          </tbody>
-        </table>
-      </div>
-      {shown.length < summary.failures.length && (
+    <>
+      <LiveList
+        title="Failed jobs"
+        note={<a href={linkTo({ state: "failed" })}>{number(summary?.failed ?? 0)} in total</a>}
+        classes="linked"
+        columns={[["Function and latest error of each type", "name whole"], ["Latest", "wide"], ["Count", "number"]]}
+        rows={shown}
+        keyOf={(each) => `${each.function} ${each.error_type}`}
+        cells={({ function: name, error_type, count, last_at, last_error }) => [
+          <>
+            <a href={linkTo({ state: "failed", function: name, error_type })}>{name}</a>
+            <small class="red">{last_error}</small>
+          </>,
+          moment(last_at),
+          number(count),
+        ]}
+      />
+      {shown.length < failures.length && (
         <p>
           <button type="button" onClick={() => setShowsAll(true)}>
-            Show {summary.failures.length - shown.length} more
+            Show {failures.length - shown.length} more
           </button>
         </p>
       )}
-    </section>
+    </>
   );
 }
 
@@ -157,12 +144,12 @@ function BulkActions({ filter, isEnabled }: { filter: Filter; isEnabled: boolean
   const [outcome, setOutcome] = useState<{ isBusy?: boolean; text?: string; problem?: Problem }>({});
   const fail = (problem: Problem) => setOutcome({ problem });
   const ask = async (action: Question["action"]) =>
-    setQuestion({ action, summary: await (await request(summaryPath(filter))).json() });
-  const act = async ({ action, summary }: Question) => {
+    setQuestion({ action, summary: await read<JobSummary>(summaryPath(filter)) });
+  const carryOut = async ({ action, summary }: Question) => {
     setOutcome({ isBusy: true, text: `${action.doing} ${jobs(action.count(summary))}…` });
     const query = queryOf({ ...filter, until: `${summary.time}` }); // later jobs were not counted
     try {
-      const response = await request(action.path(query, action.count(summary)), { method: "POST" });
+      const response = await act("POST", action.path(query, action.count(summary)), { isLong: true });
       setOutcome({ text: `${action.done} ${jobs((await response.json()).count)}.` });
     } catch (problem) {
       if ((problem as Problem).status !== 409) throw problem;
@@ -175,13 +162,12 @@ function BulkActions({ filter, isEnabled }: { filter: Filter; isEnabled: boolean
     <>
       <div class="row">
         {ACTIONS.map((action) => (
-          <button
-            type="button"
-            disabled={!isEnabled || outcome.isBusy || !summary || !action.count(summary)}
-            onClick={() => ask(action).catch(fail)}
+          <ActionButton
+            isEnabled={isEnabled && !outcome.isBusy && !!summary && action.count(summary) > 0}
+            act={() => ask(action)}
           >
             {action.verb} all…
-          </button>
+          </ActionButton>
         ))}
         <span class="muted">{states.map((state) => `${number(summary![state])} ${state}`).join(", ")}</span>
         <strong aria-live="polite">{outcome.text}</strong>
@@ -191,7 +177,7 @@ function BulkActions({ filter, isEnabled }: { filter: Filter; isEnabled: boolean
         <Confirmation
           {...question}
           filter={filter}
-          onConfirm={() => act(question).catch(fail)}
+          onConfirm={() => carryOut(question).catch(fail)}
           onClose={() => setQuestion(undefined)}
         />
       )}

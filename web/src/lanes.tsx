@@ -3,6 +3,7 @@
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { type Attempt, type Span, length } from "./attempts";
 import { duration, number, tickStep } from "./format";
+import { linkToCall } from "./route";
 
 const SCALE_HEIGHT = 24;
 const NODE_HEIGHT = 26;
@@ -11,6 +12,8 @@ const MAX_ROWS = 6;
 const MAX_PIXELS = 16_000; // a higher canvas stays empty in some browsers
 const SHORTEST_SPAN_MS = 0.05;
 const CLICK_PIXELS = 3;
+
+export const KEYS = "Keys: + and − zoom, ← and → move, Escape shows all, ↓ and ↑ select a bar, and Enter opens it.";
 
 export interface Lane {
   executor: string;
@@ -37,8 +40,6 @@ interface Props {
   colorOf: (name: string) => number;
   onZoom: (span?: Span) => void;
 }
-
-export const linkTo = (attempt: Attempt) => `#/calls/${encodeURIComponent(attempt.call)}`;
 
 /** Where an attempt is in its lane. Attempts that overlap divide the lane's height into `group.rows` rows. */
 interface Bar {
@@ -112,11 +113,11 @@ function draw(canvas: HTMLCanvasElement, layout: ReturnType<typeof layOut>, { sp
     const size = Math.max(1, right - left - (right - left > 4 ? 1 : 0));
     const fetched = each.fetch ? Math.max(0, Math.min(size, x(each.start + each.fetch) - left)) : 0;
     pen.fillStyle = color({ failed: "red", cancelled: "muted" }[each.outcome as string] ?? `series-${colorOf(each.name)}`);
-    pen.globalAlpha = each.outcome === "running" ? 0.65 : 1;
+    pen.globalAlpha = each.isHeld ? 0.35 : each.outcome === "running" ? 0.65 : 1;
     pen.fillRect(left, top + height * 0.35, fetched, height * 0.3);
     pen.fillRect(left + fetched, top, size - fetched, height);
     pen.globalAlpha = 1;
-    if (size - fetched > 40 && height > 13) {
+    if (!each.isHeld && size - fetched > 40 && height > 13) {
       const text = `${each.outcome === "failed" ? "✕ " : ""}${each.name}`;
       pen.fillStyle = color("on-blue");
       if (pen.measureText(text).width < size - fetched - 10)
@@ -149,6 +150,7 @@ export function Lanes(props: Props) {
   const layout = useMemo(() => layOut(nodes), [nodes]);
   const [pointer, setPointer] = useState<{ x: number; y: number }>();
   const [draggedFrom, setDraggedFrom] = useState<number>();
+  const [selected, setSelected] = useState<Attempt>();
   const [looks, setLooks] = useState(0);
 
   useEffect(() => {
@@ -184,13 +186,23 @@ export function Lanes(props: Props) {
     if (Math.abs(offsetX - draggedFrom) > CLICK_PIXELS)
       return zoomTo(timeAt(Math.min(offsetX, draggedFrom)), timeAt(Math.max(offsetX, draggedFrom)));
     const attempt = attemptAt(offsetX, offsetY);
-    if (attempt) location.hash = linkTo(attempt);
+    if (attempt) location.hash = linkToCall(attempt.call);
   };
   const onWheel = (event: WheelEvent) => {
     if (event.ctrlKey || event.metaKey) scale(Math.exp(event.deltaY / 300), timeAt(event.offsetX));
     else if (Math.abs(event.deltaX) > Math.abs(event.deltaY)) move(event.deltaX / canvas.current!.clientWidth);
     else return; // it scrolls the page
     event.preventDefault();
+  };
+  // The keyboard visits the bars in the order of their starts. Running attempts are new objects each second.
+  const inOrder = () =>
+    layout.lanes
+      .flatMap((lane) => lane.bars.map(({ attempt }) => attempt).filter((each) => !each.isHeld))
+      .sort((a, b) => a.start - b.start);
+  const select = (step: number) => {
+    const attempts = inOrder();
+    const position = attempts.findIndex((each) => each.id === selected?.id && each.start === selected.start);
+    setSelected(attempts.at(position < 0 ? Math.min(step, 0) : (position + step) % attempts.length));
   };
   const onKeyDown = (event: KeyboardEvent) => {
     const middle = (span.from + span.to) / 2;
@@ -200,8 +212,30 @@ export function Lanes(props: Props) {
       ArrowLeft: () => move(-0.2),
       ArrowRight: () => move(0.2),
       Escape: () => onZoom(),
+      ArrowDown: () => select(1),
+      ArrowUp: () => select(-1),
+      Enter: () => selected && (location.hash = linkToCall(selected.call)),
     };
-    if (!event.ctrlKey && !event.metaKey && !event.altKey) actions[event.key]?.();
+    const action = !event.ctrlKey && !event.metaKey && !event.altKey && actions[event.key];
+    if (!action) return;
+    event.preventDefault();
+    action();
+  };
+  const selection = (attempt: Attempt) => {
+    const lane = layout.lanes.find((each) => each.executor === attempt.executor);
+    const width = canvas.current!.clientWidth;
+    const x = (time: number) => width * Math.max(0, Math.min(1, (time - span.from) / (span.to - span.from)));
+    if (!lane) return null;
+    const left = x(attempt.start);
+    return (
+      <>
+        <div
+          class="selected"
+          style={{ left: `${left}px`, width: `${x(attempt.end) - left}px`, top: `${lane.top}px`, height: `${lane.height}px` }}
+        />
+        <Tip of={attempt} x={left} y={lane.top + lane.height} isLeft={left > width / 2} />
+      </>
+    );
   };
 
   const pointed = pointer && draggedFrom === undefined && attemptAt(pointer.x, pointer.y);
@@ -221,8 +255,8 @@ export function Lanes(props: Props) {
         <canvas
           ref={canvas}
           style={{ height: `${layout.height}px`, cursor: pointed ? "pointer" : "crosshair" }}
-          role="img"
-          aria-label="The attempts of each executor. Plus and minus zoom, and the arrow keys move."
+          role="application"
+          aria-label={`The attempts of each executor. ${KEYS}`}
           tabIndex={0}
           onPointerDown={(event) => {
             if (event.button) return;
@@ -235,6 +269,7 @@ export function Lanes(props: Props) {
           onPointerLeave={() => setPointer(undefined)}
           onWheel={onWheel}
           onKeyDown={onKeyDown}
+          onBlur={() => setSelected(undefined)}
         />
         {pointer && draggedFrom !== undefined && (
           <div
@@ -243,6 +278,7 @@ export function Lanes(props: Props) {
           />
         )}
         {pointed && <Tip of={pointed} {...pointer} isLeft={pointer.x > canvas.current!.clientWidth / 2} />}
+        <div aria-live="polite">{selected && !pointed && selection(selected)}</div>
       </div>
     </div>
   );
@@ -251,13 +287,15 @@ export function Lanes(props: Props) {
 function Tip({ of, x, y, isLeft }: { of: Attempt; x: number; y: number; isLeft: boolean }) {
   return (
     <div class={`card tip ${isLeft ? "left" : ""}`} role="tooltip" style={{ left: `${x}px`, top: `${y}px` }}>
-      <strong>{of.name}</strong>
-      <span>
-        {of.outcome}, {duration(length(of))} on {of.executor}
-      </span>
+      <strong>
+        {of.name}
+        {of.arguments && `(${of.arguments})`}
+      </strong>
+      <span>{`${of.isHeld ? "holds this executor" : of.outcome}, ${duration(length(of))} on ${of.executor}`}</span>
+      {of.width > 1 && <span>needs {of.width} executors</span>}
       {of.items > 1 && <span>a block of {number(of.items)} items</span>}
       {of.fetch > 0 && <span>fetched inputs for {duration(of.fetch)}</span>}
-      <span class="muted">waited {duration(of.start - of.ready)} for an executor</span>
+      {!of.isHeld && <span class="muted">waited {duration(of.start - of.ready)} for an executor</span>}
     </div>
   );
 }

@@ -1,10 +1,9 @@
-/** The state of the group, which the server sends each second. */
+/** The state of the group, which the page reads each second. */
 
-import { useEffect, useState } from "preact/hooks";
 import type { Live } from "./api";
+import { ANSWER_MS, noteServerTime, read, usePolled } from "./connection";
 
 const KEPT_S = 300;
-const RETRY_MS = 2000;
 
 export interface Sample {
   time: number;
@@ -28,33 +27,17 @@ const sample = ({ time, rates, queue, executors }: Live): Sample => ({
   busy: executors.filter((each) => each.running.length || each.state === "running").length,
 });
 
+let samples: Sample[] = [];
+
+async function readLive(path: string) {
+  const live = await read<Live>(path, ANSWER_MS);
+  noteServerTime(live.time);
+  samples = [...samples.filter(({ time }) => live.time - KEPT_S < time && time < live.time), sample(live)];
+  return live;
+}
+
+/** A problem means that the page has no connection. */
 export function useLive() {
-  const [state, setState] = useState<{ live?: Live; samples: Sample[]; connected: boolean }>({
-    samples: [],
-    connected: true,
-  });
-  useEffect(() => {
-    let source: EventSource;
-    const connect = () => {
-      source = new EventSource("api/live");
-      source.onmessage = ({ data }) => {
-        const live: Live = JSON.parse(data);
-        setState(({ samples }) => ({
-          live,
-          samples: [
-            ...samples.filter(({ time }) => live.time - KEPT_S < time && time < live.time),
-            sample(live),
-          ],
-          connected: true,
-        }));
-      };
-      source.onerror = () => {
-        setState((last) => ({ ...last, connected: false }));
-        // The browser connects again by itself, but not after an error status.
-        if (source.readyState === EventSource.CLOSED) setTimeout(connect, RETRY_MS);
-      };
-    };
-    connect();
-  }, []);
-  return state;
+  const { data: live, problem } = usePolled("api/live", { get: readLive, evenIfHidden: true });
+  return { live, samples, problem };
 }

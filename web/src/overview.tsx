@@ -7,6 +7,7 @@ import { duration, latency, number } from "./format";
 import { FailureTable } from "./job_filter";
 import { Load } from "./load";
 import type { Sample } from "./live";
+import { type Column, LiveList } from "./live_list";
 import { LimitTable, PauseTable } from "./pauses";
 import { MapTable } from "./progress";
 
@@ -123,34 +124,9 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
 
 /** Nothing if there are no rows. */
 function Figures({ title, head, rows }: { title: string; head: string[]; rows: string[][] }) {
-  if (!rows.length) return null;
   const isNumeric = (column: number) => column > 0 && rows.every((row) => /^[\d,.]+$/.test(row[column]!));
-  const place = (column: number) => (isNumeric(column) ? "number" : undefined);
-  return (
-    <section>
-      <h2>{title}</h2>
-      <div class="card table">
-        <table>
-          <thead>
-            <tr>
-              {head.map((text, column) => (
-                <th class={place(column)}>{text}</th>
-              ))}
-            </tr>
-          </thead>
-          <tbody>
-            {rows.map((row) => (
-              <tr key={row.slice(0, 2).join()}>
-                {row.map((text, column) => (
-                  <td class={place(column)}>{text}</td>
-                ))}
-              </tr>
-            ))}
-          </tbody>
-        </table>
-      </div>
-    </section>
-  );
+  const columns = head.map((text, column): Column => [text, isNumeric(column) ? "number" : "text"]);
+  return <LiveList title={title} columns={columns} rows={rows} keyOf={(row) => row.slice(0, 2).join()} cells={(row) => row} />;
 }
 
 function Tile({ address, type, state, utilization, functions, running }: Executor) {
@@ -162,7 +138,7 @@ function Tile({ address, type, state, utilization, functions, running }: Executo
       </header>
       {running.length === 0 && <p class="muted">{state}</p>}
       {running.slice(0, 3).map((run) => (
-        <p>
+        <p class="run">
           <code>{run.function}</code> <span class="muted">{duration(run.seconds * 1000)}</span>
         </p>
       ))}

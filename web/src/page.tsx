@@ -1,11 +1,16 @@
 import { render } from "preact";
-import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useRef } from "preact/hooks";
 import { CallPage, CallsPage } from "./calls";
+import type { Problem } from "./connection";
+import { moment } from "./format";
 import { DagPage, FunctionPage, FunctionsPage } from "./functions";
 import { HistoryPage } from "./history";
 import { JobsPage } from "./jobs";
 import { useLive } from "./live";
+import { useStillRow } from "./live_list";
 import { Overview } from "./overview";
+import { ProblemBox } from "./problem";
+import { useRoute } from "./route";
 import { TimelinePage } from "./timeline";
 
 const TABS = {
@@ -16,29 +21,24 @@ const TABS = {
   jobs: "Jobs",
   history: "History",
 };
-const KINDS = ["timeline", "functions", "dags", "calls", "jobs", "history"];
 
-/** Return the parts of the address after `#/`, and its query. An unknown address shows the overview. */
-function useRoute() {
-  const read = () => {
-    const [path = "", query] = location.hash.slice(2).split(/\?(.*)/);
-    const parts = path.split("/").map(decodeURIComponent);
-    const [kind = "", name = ""] = KINDS.includes(parts[0]!) ? parts : [];
-    return { kind, name, query: new URLSearchParams(query) };
-  };
-  const [route, setRoute] = useState(read);
-  // `useEffect` runs after the first paint, and would miss a click before it.
-  useLayoutEffect(() => addEventListener("hashchange", () => setRoute(read())), []);
-  return route;
+const isRefusal = (problem: Problem) => problem.status === 401;
+
+function Outage({ problem, since }: { problem: Problem; since?: number }) {
+  const outdated = since ? ` The figures below are from ${moment(since)}.` : "";
+  if (!isRefusal(problem)) return <ProblemBox title={problem.title} detail={problem.detail + outdated} />;
+  const advice = "Run `ray-sched status`, and open the URL that it prints.";
+  return <ProblemBox title="The group has another token now" detail={advice + outdated} />;
 }
 
 function App() {
-  const { live, samples, connected } = useLive();
+  const { live, samples, problem } = useLive();
   const { kind, name, query } = useRoute();
   const main = useRef<HTMLElement>(null);
   const wasShown = useRef(false);
   const tab = kind === "dags" ? "functions" : kind;
 
+  useStillRow(main);
   useEffect(() => {
     document.title = `${name || TABS[tab as keyof typeof TABS]} – ray_sched`;
     if (wasShown.current) main.current!.focus(); // so that screen readers read the new page
@@ -59,28 +59,26 @@ function App() {
             </a>
           ))}
         </nav>
-        <span class={`group ${connected ? "" : "lost"}`} role="status">
+        <span class={`group ${problem ? "lost" : ""}`} role="status">
           <span class="wide">{live?.group} </span>
-          {connected ? <span class="hidden">connected</span> : "no connection"}
+          {problem && (isRefusal(problem) ? "no access" : "no connection")}
+          {live && !problem && <span class="hidden">connected</span>}
         </span>
       </header>
       <main ref={main} tabIndex={-1}>
-        {!live && (
-          <p class="muted">
-            {connected
-              ? "Loading…"
-              : "The group is not responding. Open the URL that `ray-sched up` printed."}
-          </p>
-        )}
+        {problem && <Outage problem={problem} since={live?.time} />}
+        {!live && !problem && <p class="muted">Loading…</p>}
         {live && kind === "" && <Overview live={live} samples={samples} />}
         {live && kind === "timeline" && <TimelinePage />}
         {live &&
           kind === "functions" &&
           (name ? <FunctionPage key={name} live={live} name={name} /> : <FunctionsPage live={live} />)}
         {live && kind === "dags" && <DagPage key={name} live={live} name={name} />}
-        {live && kind === "calls" && (name ? <CallPage key={name} id={name} /> : <CallsPage />)}
+        {live &&
+          kind === "calls" &&
+          (name ? <CallPage key={name} id={name} /> : <CallsPage live={live} query={query} />)}
         {live && kind === "jobs" && <JobsPage live={live} query={query} />}
-        {live && kind === "history" && <HistoryPage name={name} />}
+        {live && kind === "history" && <HistoryPage name={name} query={query} />}
       </main>
     </>
   );

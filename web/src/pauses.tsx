@@ -1,73 +1,52 @@
-import { type Live, request } from "./api";
-import { OnceButton } from "./calls";
+import { ActionButton } from "./action_button";
+import type { Live } from "./api";
+import { act } from "./connection";
 import { number } from "./format";
+import { LiveList } from "./live_list";
 
 /** The name of the pause that holds every job. */
 export const ALL_JOBS = "*";
 
 const label = (name: string) => (name === ALL_JOBS ? "all jobs" : name);
 
+export const pauseOf = (live: Live, name: string) => live.pauses?.find((each) => each.name === name);
+
 /** Pauses an app, a function, a DAG, a limit or a queue; resumes it if it is paused. */
 export function PauseButton({ live, name }: { live: Live; name: string }) {
-  const isPaused = (live.pauses ?? []).some((each) => each.name === name);
-  const text = isPaused ? "Resume" : "Pause";
-  const act = () => request(`api/pauses/${encodeURIComponent(name)}`, { method: isPaused ? "DELETE" : "PUT" });
-  return <OnceButton key={text} text={text} of={label(name)} act={act} />;
+  const isPaused = !!pauseOf(live, name);
+  const toggle = () => act(isPaused ? "DELETE" : "PUT", `api/pauses/${encodeURIComponent(name)}`);
+  return (
+    <ActionButton of={label(name)} act={toggle}>
+      {isPaused ? "Resume" : "Pause"}
+    </ActionButton>
+  );
 }
 
 /** Nothing if there is no pause. */
-export function PauseTable({ live }: { live: Live }) {
-  const rows = (live.pauses ?? []).map(({ name, held }) => ({ name, facts: [number(held)] }));
-  return <Pausable live={live} title="Paused" head={["Name", "Held calls"]} rows={rows} />;
-}
+export const PauseTable = ({ live }: { live: Live }) => (
+  <LiveList
+    title="Paused"
+    columns={[["Name", "name"], ["Held calls", "number"], ["", "actions"]]}
+    rows={live.pauses ?? []}
+    keyOf={({ name }) => name}
+    cells={({ name, held }) => [label(name), number(held), <PauseButton live={live} name={name} />]}
+  />
+);
 
 /** The limits, and the Django queues that have none. */
 export function LimitTable({ live }: { live: Live }) {
-  const rows = live.limits.map(({ name, use, waiting }) => ({ name, facts: [use, number(waiting)] }));
+  const rows = [...live.limits];
   const queues = live.apps.flatMap(({ state, queues = [] }) => (state === "serving" ? queues : []));
   for (const name of new Set(queues)) {
-    if (!rows.some((row) => row.name === name)) rows.push({ name, facts: ["no limit", "0"] });
+    if (!rows.some((row) => row.name === name)) rows.push({ name, use: "no limit", waiting: 0 });
   }
-  return <Pausable live={live} title="Limits" head={["Limit", "In use", "Waiting"]} rows={rows} />;
-}
-
-interface Row {
-  name: string;
-  facts: string[];
-}
-
-function Pausable({ live, title, head, rows }: { live: Live; title: string; head: string[]; rows: Row[] }) {
-  if (!rows.length) return null;
-  const place = (column: number) => (column === head.length - 1 ? "number" : undefined);
   return (
-    <section aria-label={title}>
-      <h2>{title}</h2>
-      <div class="card table">
-        <table>
-          <thead>
-            <tr>
-              {head.map((text, column) => (
-                <th class={place(column)}>{text}</th>
-              ))}
-              <th>
-                <span class="hidden">Action</span>
-              </th>
-            </tr>
-          </thead>
-          <tbody>
-            {rows.map(({ name, facts }) => (
-              <tr key={name}>
-                {[label(name), ...facts].map((text, column) => (
-                  <td class={place(column)}>{text}</td>
-                ))}
-                <td class="number">
-                  <PauseButton live={live} name={name} />
-                </td>
-              </tr>
-            ))}
-          </tbody>
-        </table>
-      </div>
-    </section>
+    <LiveList
+      title="Limits"
+      columns={[["Limit", "name"], ["In use"], ["Waiting", "number"], ["", "actions"]]}
+      rows={rows}
+      keyOf={({ name }) => name}
+      cells={({ name, use, waiting }) => [name, use, number(waiting), <PauseButton live={live} name={name} />]}
+    />
   );
 }

@@ -1,3 +1,5 @@
+import { number } from "./format";
+
 interface Props {
   title: string;
   detail?: string;
@@ -11,3 +13,6 @@ export const ProblemBox = ({ title, detail, traceback }: Props) => (
     {traceback && <pre>{traceback}</pre>}
   </div>
 );
+
+/** A number that is red unless it is 0. */
+export const Errors = ({ count }: { count: number }) => <span class={count ? "red" : undefined}>{number(count)}</span>;

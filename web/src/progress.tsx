@@ -1,5 +1,6 @@
 import type { OpenMap, Progress } from "./api";
 import { duration, number } from "./format";
+import { LiveList } from "./live_list";
 
 /** A bar and its numbers. Without a total, only the numbers. */
 export function ProgressBar({ of: { done, total, text } }: { of: Progress }) {
@@ -13,37 +14,17 @@ export function ProgressBar({ of: { done, total, text } }: { of: Progress }) {
 }
 
 /** Nothing if no map is open. */
-export function MapTable({ maps }: { maps: OpenMap[] }) {
-  if (!maps.length) return null;
-  return (
-    <section aria-label="Maps">
-      <h2>Maps</h2>
-      <div class="card table">
-        <table>
-          <thead>
-            <tr>
-              <th>Function</th>
-              <th>Finished calls</th>
-              <th class="number wide">Running for</th>
-              <th class="number">Time left</th>
-            </tr>
-          </thead>
-          <tbody>
-            {maps.map(({ function: name, done, total, age_s }) => (
-              <tr>
-                <td class="name">
-                  <span>{name}</span>
-                </td>
-                <td>
-                  <ProgressBar of={{ done, total, text: "" }} />
-                </td>
-                <td class="number wide">{duration(1000 * age_s)}</td>
-                <td class="number">{done && total ? `about ${duration((1000 * age_s * (total - done)) / done)}` : "–"}</td>
-              </tr>
-            ))}
-          </tbody>
-        </table>
-      </div>
-    </section>
-  );
-}
+export const MapTable = ({ maps }: { maps: OpenMap[] }) => (
+  <LiveList
+    title="Maps"
+    columns={[["Function", "name"], ["Finished calls"], ["Running for", "number wide"], ["Time left", "number"]]}
+    rows={[...maps.entries()]}
+    keyOf={([position, map]) => `${position} ${map.function}`}
+    cells={([, { function: name, done, total, age_s }]) => [
+      name,
+      <ProgressBar of={{ done, total, text: "" }} />,
+      duration(1000 * age_s),
+      done && total ? `about ${duration((1000 * age_s * (total - done)) / done)}` : "–",
+    ]}
+  />
+);

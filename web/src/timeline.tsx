@@ -8,6 +8,7 @@ import {
   busyTime,
   chainTo,
   groupBy,
+  heldBy,
   latestRun,
   length,
   longest,
@@ -20,10 +21,11 @@ import {
   usualTimes,
 } from "./attempts";
 import { Loading } from "./calls";
-import { duration, moment, number } from "./format";
-import { type Lane, Lanes, linkTo } from "./lanes";
+import { counted, duration, moment, number } from "./format";
+import { KEYS, type Lane, Lanes } from "./lanes";
 import { Load } from "./load";
 import { ProblemBox } from "./problem";
+import { linkToCall } from "./route";
 
 const COLORS = 8;
 const LISTED = 4;
@@ -32,7 +34,6 @@ const SLOW = 1.5;
 const NOTABLE = 0.1; // of the visible time
 
 const percent = (part: number) => `${Math.round(100 * part)} %`;
-const counted = (count: number, what: string) => `${number(count)} ${what}${count === 1 ? "" : "s"}`;
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 /** A function keeps its colour for as long as the tab is open. */
@@ -40,12 +41,14 @@ const colors = new Map<string, number>();
 const colorOf = (name: string) => colors.get(name) ?? colors.set(name, colors.size % COLORS).get(name)!;
 
 /** The user's choices. They outlive the page, so that it looks the same after a visit to a call. */
-let chosen: { name: string; program: string; zoom?: Span; hasEarlier?: boolean } = { name: "", program: "" };
+let chosen: { epoch?: string; name: string; program: string; zoom?: Span; hasEarlier?: boolean } = { name: "", program: "" };
 
 export function TimelinePage() {
   const { recorded, problem } = useRecorded();
-  const [choice, setChoice] = useState(chosen);
-  const choose = (change: Partial<typeof chosen>) => setChoice((chosen = { ...chosen, ...change }));
+  if (chosen.epoch !== recorded?.epoch) chosen = { epoch: recorded?.epoch, name: "", program: "" }; // a restart
+  const choice = chosen;
+  const [, redraw] = useState(chosen);
+  const choose = (change: Partial<typeof chosen>) => redraw((chosen = { ...chosen, ...change }));
   const attempts = recorded?.attempts ?? [];
   const ofProgram = useMemo(
     () => attempts.filter((each) => !choice.program || each.program === choice.program),
@@ -68,6 +71,9 @@ export function TimelinePage() {
           onChange={(program) => choose({ program, zoom: undefined })}
         />
         <Select of="functions" value={choice.name} values={[...names].sort(byName)} onChange={(name) => choose({ name })} />
+        <a href="api/timeline/file" download="timeline.json" title="For Perfetto and for ray-sched sim --trace">
+          Download
+        </a>
         {latest !== ofProgram && (
           <button type="button" onClick={() => choose({ hasEarlier: !choice.hasEarlier, zoom: undefined })}>
             {choice.hasEarlier ? "Hide" : "Show"} earlier runs
@@ -135,12 +141,14 @@ interface RunProps {
 function Run({ recorded, all, name, zoom, onZoom }: RunProps) {
   const whole = useMemo(() => spanOf(all), [all]);
   const span = zoom ?? whole;
-  const { shown, nodes, lanes, chain, onChain, usual } = useMemo(() => {
+  const { shown, held, nodes, lanes, chain, onChain, usual } = useMemo(() => {
     const shown = all.filter((each) => (!name || each.name === name) && each.end >= span.from && each.start <= span.to);
-    const byExecutor = groupBy(shown, (each) => each.executor);
-    const executors = new Set([...Object.keys(recorded.executors), ...byExecutor.keys()]);
-    const lanes = [...executors]
-      .sort(byName)
+    const present = Object.keys(recorded.executors);
+    const executors = [...new Set([...present, ...shown.map((each) => each.executor)])].sort(byName);
+    const ofNode = groupBy(shown, (each) => nodeOf(each.executor));
+    const held = [...groupBy(executors, nodeOf)].flatMap(([node, own]) => heldBy(ofNode.get(node) ?? [], own));
+    const byExecutor = groupBy(shown.concat(held), (each) => each.executor);
+    const lanes = executors
       .map((executor) => laneOf(executor, byExecutor.get(executor) ?? [], recorded.executors[executor], span))
       .filter((lane) => lane.present.from <= span.to);
     const byNode = groupBy(lanes, (lane) => nodeOf(lane.executor));
@@ -148,13 +156,13 @@ function Run({ recorded, all, name, zoom, onZoom }: RunProps) {
     const nodes = [...byNode].map(([node, lanes]) => {
       const isSlow = (slow.get(node) ?? 1) >= SLOW;
       const busy = `${percent(busyShare(lanes))} busy`;
-      const text = `${busy}, ${counted(sum(lanes, (lane) => lane.attempts.length), "attempt")}`;
+      const text = `${busy}, ${counted(ofNode.get(node)?.length ?? 0, "attempt")}`;
       const slower = `. Calls take ${number(slow.get(node) ?? 1)} times as long as on the fastest node.`;
       return { node, lanes, isSlow, text: isSlow ? text + slower : text };
     });
     const last = shown.reduce((latest, each) => (each.end >= latest!.end ? each : latest), shown[0]);
     const chain = last ? chainTo(last, all).filter((each) => each.end >= span.from) : [];
-    return { shown, nodes, lanes, chain, onChain: new Set(chain), usual: usualTimes(shown) };
+    return { shown, held, nodes, lanes, chain, onChain: new Set(chain), usual: usualTimes(shown) };
   }, [all, name, span]);
   const functions = useMemo(() => timesOf(shown), [shown]);
   const total = sum(functions, (each) => each.time) || 1;
@@ -162,6 +170,7 @@ function Run({ recorded, all, name, zoom, onZoom }: RunProps) {
     "fetching inputs": shown.some((each) => each.fetch),
     failed: shown.some((each) => each.outcome === "failed"),
     cancelled: shown.some((each) => each.outcome === "cancelled"),
+    "held by a call on another executor": held.length > 0,
     idle: true,
     "on the chain": true,
   };
@@ -169,7 +178,7 @@ function Run({ recorded, all, name, zoom, onZoom }: RunProps) {
   return (
     <>
       <section class="facts">
-        <Busy lanes={lanes} span={span} attempts={shown} />
+        <Busy lanes={lanes} span={span} attempts={shown} held={held} />
         <Longest attempts={shown} all={all} usual={usual} />
         <Chain chain={chain} />
       </section>
@@ -193,7 +202,7 @@ function Run({ recorded, all, name, zoom, onZoom }: RunProps) {
         </ul>
       </section>
       <p class="muted">
-        0 s is {moment(whole.from / 1000)}. Drag or Ctrl+scroll to zoom. Click a bar to open its call.
+        0 s is {moment(whole.from / 1000)}. Drag or Ctrl+scroll to zoom. Click a bar to open its call. {KEYS}
         {recorded.dropped > 0 && <span class="amber"> {counted(recorded.dropped, "older attempt")} dropped.</span>}
       </p>
     </>
@@ -208,12 +217,12 @@ const timesOf = (attempts: Attempt[]) =>
     .map(([name, own]) => ({ name, own, time: sum(own, length) }))
     .sort((a, b) => b.time - a.time);
 
-function Busy({ lanes, span, attempts }: { lanes: BusyLane[]; span: Span; attempts: Attempt[] }) {
+function Busy({ lanes, span, attempts, held }: { lanes: BusyLane[]; span: Span; attempts: Attempt[]; held: Attempt[] }) {
   const busy = busyShare(lanes);
   const late = lanes.filter((lane) => lane.present.from - span.from > NOTABLE * (span.to - span.from)).length;
   const failed = attempts.filter((each) => each.outcome === "failed").length;
   const fetching = sum(attempts, (each) => each.fetch) / sum(attempts, length);
-  const [none, one] = useMemo(() => quietTimes(attempts, span), [attempts]);
+  const [none, one] = useMemo(() => quietTimes(attempts.concat(held), span), [attempts]);
   const notable = NOTABLE * (span.to - span.from);
   return (
     <section class="card" aria-label="Busy">
@@ -234,7 +243,10 @@ function Busy({ lanes, span, attempts }: { lanes: BusyLane[]; span: Span; attemp
 const Line = ({ of, note, time }: { of: Attempt; note: string; time: number }) => (
   <li>
     <Swatch of={of.name} />
-    <a href={linkTo(of)}>{of.name}</a>
+    <a href={linkToCall(of.call)}>
+      {of.name}
+      {of.arguments && `(${of.arguments})`}
+    </a>
     <small class="muted">{note}</small>
     <span>{duration(time)}</span>
   </li>

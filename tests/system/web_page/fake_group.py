@@ -132,13 +132,14 @@ class Group:
             if call["state"] == "running":
                 runs[call["executor"]].append({"function": call["name"], "seconds": at - call["came_at"]})
         if at < time.time() - 2 and self.functions:
-            runs = {address: [{}] * (math.sin(at / 9 + index) > 0) for index, address in enumerate(runs)}
+            run = {"function": "fetch", "seconds": 0.5}
+            runs = {address: [run] * (math.sin(at / 9 + index) > 0) for index, address in enumerate(runs)}
         waiting = max(0, round(9 * math.sin(at / 17) + 4 * math.sin(at / 5))) if self.functions else 0
         pinned_on = {name: [f"127.0.0.1:{number}" for number in on] for name, on in PINS.items()}
         return {
             "time": at,
             "group": "127.0.0.1",
-            "queue": {"calls": waiting, "oldest_s": waiting * 0.04, "retrying": 0},
+            "queue": {"calls": waiting, "oldest_s": waiting * 0.04, "retrying": 0, "held": 0},
             "limits": [],
             "locks": [],
             "maps": [],
@@ -213,11 +214,13 @@ def history(now: float) -> dict[str, Any]:
 
 class Handler(BaseHTTPRequestHandler):
     group: Group
+    times: Iterator[float]
+    """The times of the overviews. They begin in the past, so that the charts are soon full."""
 
     def do_GET(self) -> None:
         url = urlsplit(self.path)
         if url.path == "/api/live":
-            self._send_live()
+            self._answer(self.group.live(min(next(self.times), time.time())))
         elif url.path == "/api/history":
             self._answer(history(time.time()))
         elif url.path == "/api/jobs":
@@ -262,16 +265,6 @@ class Handler(BaseHTTPRequestHandler):
             next(call for call in self.group.calls if call["id"] == name)["state"] = "cancelled"
         self._answer({})
 
-    def _send_live(self) -> None:
-        self._begin(200, "text/event-stream")
-        now = time.time()
-        for at in itertools.count(now - PAST_S):
-            time.sleep(max(0.0, at - time.time()))
-            try:
-                self.wfile.write(f"data: {json.dumps(self.group.live(at))}\n\n".encode())
-            except ConnectionError:
-                return
-
     def _fail(self, status: int, title: str, detail: str = "", **more: Any) -> None:
         problem = {"type": "about:blank", "title": title, "status": status, "detail": detail, **more}
         self._answer(problem, status, "application/problem+json")
@@ -298,7 +291,8 @@ def served(port: int = 0, has_functions: bool = True) -> Iterator[str]:
     format tracebacks.
     """
     group = Group(has_functions)
-    handler = type("Handler", (Handler,), {"group": group})
+    times = itertools.count(time.time() - PAST_S, 10)
+    handler = type("Handler", (Handler,), {"group": group, "times": times})
     with ThreadingHTTPServer(("127.0.0.1", port), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:

@@ -150,6 +150,8 @@ def test_pages_fit_the_screen(page: Page, fake_address: str, name: str, width: i
         open_tab(page, "History")
         expect(page.get_by_role("row", name="price")).to_be_visible()
     if folder := os.environ.get("SCREENSHOTS"):
+        if name == "overview":
+            expect(page.get_by_role("heading", name="last 4")).to_be_visible()
         page.wait_for_timeout(1500)
         page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)
     assert page.evaluate("document.documentElement.scrollWidth") == width
