@@ -380,7 +380,7 @@ class WebConfig:
     )
     token: str = setting(
         "",
-        "The token that authenticates requests. If empty, a new one is generated at each start.",
+        "The token that authenticates requests. If empty, [the group makes one](http.md#authentication).",
         kind="name",
     )
     arguments: str = setting(
