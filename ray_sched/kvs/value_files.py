@@ -19,7 +19,7 @@ from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.shared_memory import address_path
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
-FILE_BYTES: Final = 1 << 20
+FILE_BYTES: Final = 1 << 19
 """Smaller values get no file."""
 MAX_FILES: Final = shared_files.MAX_MAPPED * 3 // 4
 MAX_BYTES: Final = 1 << 31

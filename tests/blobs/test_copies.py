@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -117,6 +119,31 @@ def test_a_copy_that_ends_in_mid_transfer_costs_a_retry_from_another(network: Ne
     assert {node.read() for node in network.nodes} == {VALUE}
     assert 0 < network.sent[parent.server.origin] < len(FILE)
     assert network.sent[grandparent.server.origin] == 3 * len(FILE)
+
+
+SERVING_NODE = """
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from tests.blobs.test_copies import Network, Node, transfers
+
+transfers.CHUNK_BYTES, transfers.RANGE_BYTES = 50_000, 100_000
+network = Network(ExitStack(), Path(sys.argv[2]))
+network.origin = sys.argv[1]
+(node := Node(network, Path(sys.argv[2], "killed"))).read()
+print(node.server.origin, flush=True)
+input()
+"""
+
+
+def test_a_process_is_killed_while_it_serves_a_copy(network: Network, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", SERVING_NODE, network.origin, str(tmp_path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        killed = process.stdout.readline().strip()
+        network.nodes[1].on_chunk = lambda at: at == 500_000 and (process.kill(), process.wait())
+        assert {node.read() for node in network.nodes[:2]} == {VALUE}
+    assert 0 < network.sent[killed] < len(FILE)
 
 
 def test_a_copy_whose_fetch_starts_again_is_withdrawn(tmp_path: Path) -> None:

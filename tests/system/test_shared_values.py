@@ -87,8 +87,8 @@ def test_the_status_counts_cache_hits_and_fetched_bytes(client, group):
         return np.array([sum(node[name] for node in nodes) for name in names])
 
     before = totals()
-    large = client.share(bytes(1_000_000))
+    large = client.share(bytes(400_000))  # a larger one has a file, which is a hit here
     for argument in large, large, [large], client.share("small"), client.submit(bytes, 5_000_000):
         client.submit(len, argument).result(60)
-    assert [*(totals() - before)] == [3, 1, pytest.approx(1_000_000, abs=100)]
+    assert [*(totals() - before)] == [3, 1, pytest.approx(400_000, abs=100)]
     assert "CACHE HITS" in group_status.as_tables(group_status.of_group(group))
