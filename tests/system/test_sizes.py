@@ -105,7 +105,7 @@ def test_a_call_that_fits_no_node_names_the_largest_size(client: Client) -> None
 
 
 def test_calls_that_share_an_executor_have_no_size(client: Client) -> None:
-    async def waits() -> None:
+    async def waits(item: int = 0) -> None:
         pass
 
     with pytest.raises(InvalidArgumentError, match="cannot have threads"):
@@ -114,6 +114,8 @@ def test_calls_that_share_an_executor_have_no_size(client: Client) -> None:
         client.function(waits, memory="1MB")
     with pytest.raises(InvalidArgumentError, match="async calls share their executor"):
         client.function(waits).options(num_cpus=2)().result(WAIT_S)
+    with pytest.raises(InvalidArgumentError, match="async calls share their executor"):
+        list(client.map(client.function(waits).options(memory="1MB"), range(4), chunksize=2))
 
 
 def test_a_parameter_with_the_name_of_an_option_stays_an_argument_over_http(client: Client) -> None:

@@ -66,7 +66,7 @@ class RunHeader(Header):
         )
         """True if only the calling program reads the result. That program has its own modules and files."""
         has_extras = (
-            self.is_causal or self.as_json or self.traceparent or self.has_limit or self.dag or self.size
+            self.is_causal or self.as_json or self.traceparent or self.has_limit or self.dag or self.num_cpus
         )
         self.is_plain_item = self.is_of_map and self.is_for_caller and not (has_extras or fields.stream)
         """True if the requests are items of a map that need nothing but their arguments."""
