@@ -123,7 +123,7 @@ VERSION_TESTS := tests/serialization tests/code tests/executor/run tests/executo
 	$(addprefix tests/executor/,$(addsuffix .py,test_spans process/test_call_settings process/test_thread_settings)) \
 	tests/deploy/test_autoscaler.py \
 	$(addprefix tests/wire/test_,$(addsuffix .py,channels local_channels ports vectors)) \
-	$(addprefix tests/programs/test_,$(addsuffix .py,kinds_of_code modules dask joblib frameworks pytest_plugin))
+	$(addprefix tests/programs/test_,$(addsuffix .py,kinds_of_code modules scripts dask joblib frameworks pytest_plugin))
 
 # $(call test-versions,ENVIRONMENT) installs the wheel, and runs the tests in a folder without the package's source.
 define test-versions

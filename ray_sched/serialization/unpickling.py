@@ -104,7 +104,11 @@ def load(body: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
     if len(body) >= 32:
         checks_all_code = pickling.executors_python or program_modules is not None or _loading.get()
         if _has_sent_class(body) or (checks_all_code and _has_code(body)):
-            return _Unpickler(io.BytesIO(body), buffers=buffers).load()
+            unpickler = _Unpickler(io.BytesIO(body), buffers=buffers)
+            try:
+                return unpickler.load()
+            finally:  # the memo has the unpickler's methods, and Python 3.10 never collects that cycle
+                unpickler.memo.clear()  # type: ignore[attr-defined]
     return pickle.loads(body, buffers=buffers)
 
 
