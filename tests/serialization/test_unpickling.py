@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import gc
 import subprocess
 import sys
+import weakref
 from typing import Any
 
+import cloudpickle
 import pytest
 
 from ray_sched import pickling
@@ -130,3 +133,10 @@ def test_an_executor_loads_a_subclass_whose_pickle_omits_a_permanent_attribute(
     without = pickling.dumps(Derived(), 5, by_name=True)
     monkeypatch.setattr(unpickling, "program_modules", frozenset())
     assert [type(unpickling.load(each)) for each in (with_attribute, without)] == [Derived, Derived]
+
+
+def test_the_unpickler_keeps_nothing_alive() -> None:
+    with unpickling.loading(unpickling.Version()):
+        function = weakref.ref(unpickling.load(cloudpickle.dumps(lambda: 1)))
+    gc.collect()
+    assert function() is None
