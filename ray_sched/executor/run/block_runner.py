@@ -109,7 +109,7 @@ class BlockRunner:
                 now = time.monotonic()
             if value is None or parts.prints.open:
                 value = None
-                self._end(request, result, run_s)
+                self._end(request, function, result, run_s)
             elif is_logged or is_slow:
                 parts.endings.log_run(request, run_s)
                 request.shown = ""
@@ -140,7 +140,7 @@ class BlockRunner:
                 arguments = parts.argument_reader.of_item(request)
                 self._prepared_at = time.monotonic()
             if is_logged and self._runner.shows_arguments:
-                request.shown = in_short(arguments, ())
+                request.shown = in_short(function, arguments, ())
                 self._prepared_at = time.monotonic()
             return call(function, library, arguments)
         except BaseException as error:
@@ -179,13 +179,13 @@ class BlockRunner:
         parts.reports.go_on(request, value, following)
         return following
 
-    def _end(self, request: RunRequest, result: Any, run_s: float) -> None:
+    def _end(self, request: RunRequest, function: Callable[..., Any], result: Any, run_s: float) -> None:
         """End an item as any other call."""
         parts = self._parts
         is_noted = run_s >= NOTED_S
         if (is_noted or type(result) is Failed) and self._runner.shows_arguments and not request.shown:
             with parts.unlocked, contextlib.suppress(BaseException):  # unpickling may be what has failed
-                request.shown = in_short(parts.argument_reader.of_item(request), ())
+                request.shown = in_short(function, parts.argument_reader.of_item(request), ())
         if is_noted:  # its report may have other items
             request.noted().run_us = round(run_s * 1e6)
         if result is not STARTED:

@@ -171,7 +171,7 @@ class FunctionRunner:
         with parts.unlocked:
             for request, each in zip(requests, prepared, strict=True):
                 if self.shows_arguments and not isinstance(each, Failed):
-                    parts.prints.note_arguments(request, in_short(*each, request.header.is_for_job))
+                    parts.prints.note_arguments(request, in_short(function, *each, request.header.is_for_job))
             return call_batch(function, library, prepared, [each.header.as_json for each in requests])
 
     def _result_alone(self, request: RunRequest, running: RunningFunction) -> Any:
@@ -284,7 +284,7 @@ class FunctionRunner:
         arguments, keywords = given
         if not request.position and self.shows_arguments:  # those of the call, for a whole chain
             self._parts.prints.note_arguments(
-                request, in_short(arguments, keywords, request.header.is_for_job)
+                request, in_short(function, arguments, keywords, request.header.is_for_job)
             )
         result = call(function, library, arguments, keywords, request.header.as_json)
         return self.finished(request, result) if type(result) in UNFINISHED else result

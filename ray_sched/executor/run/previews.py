@@ -15,11 +15,14 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import date, datetime, time, timedelta
 from functools import partial
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 from pathlib import PosixPath, PurePosixPath
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any, Final
 from weakref import WeakKeyDictionary
+
+from ray_sched.executor.run.invocation import is_plain
+from ray_sched.serialization.lazy_annotations import read_signature
 
 MAX_TEXT: Final = 40
 """The characters that are shown of a long string."""
@@ -49,14 +52,23 @@ Items = Iterable[tuple[str, Any]]
 """Values with their labels, such as "order=". The items of a list have empty labels."""
 Reader = Callable[[Any], Items]
 _readers: Final[WeakKeyDictionary[type, Reader | None]] = WeakKeyDictionary()
+_labels: Final[WeakKeyDictionary[Callable[..., Any], Sequence[str]]] = WeakKeyDictionary()
 
 
-def in_short(arguments: Sequence[Any], keywords: Sequence[str], is_for_job: bool = False) -> str:
-    """Return the preview of arguments. That of a job has more details, because operators search it."""
+def in_short(
+    function: Callable[..., Any], arguments: Sequence[Any], keywords: Sequence[str], is_for_job: bool = False
+) -> str:
+    """Return the preview of a call's arguments. `function` is the loaded function, which takes a library.
+
+    That of a job has more details, because operators search it.
+    """
     preview, levels = (_OF_JOBS, 3) if is_for_job else (_OF_CALLS, 1)
-    if len(arguments) == 1 and not keywords and (text := _scalar(arguments[0], preview.whole_text)):
+    secrets = _secret_labels(function)
+    is_single = len(arguments) == 1 and not keywords and not secrets
+    if is_single and (text := _scalar(arguments[0], preview.whole_text)):
         return text
-    labels = chain(repeat("", len(arguments) - len(keywords)), map(_label, keywords))
+    positional = islice(chain(secrets, repeat("")), len(arguments) - len(keywords))
+    labels = chain(positional, map(_label, keywords))
     text = preview.of_items(zip(labels, arguments, strict=False), MAX_ARGUMENTS, levels, MAX_PREVIEW)
     if len(text) > MAX_PREVIEW:
         text = text[: MAX_PREVIEW - 3] + "..."
@@ -120,6 +132,34 @@ _OF_JOBS: Final = _Preview(16, MAX_WHOLE_TEXT)
 
 def _label(name: str) -> str:
     return name[:MAX_TEXT] + "..." * (len(name) > MAX_TEXT) + "="
+
+
+def _secret_labels(function: Callable[..., Any]) -> Sequence[str]:
+    """Return a label for each positional parameter, which is empty unless the name is that of a secret.
+
+    The sequence is empty if the function has no such parameter.
+    """
+    try:
+        return _labels[function]
+    except KeyError:
+        return _labels.setdefault(function, _read_secret_labels(function))
+    except TypeError:  # the object has no hash, or no weak references
+        return _read_secret_labels(function)
+
+
+def _read_secret_labels(function: Any) -> Sequence[str]:
+    try:
+        signature = read_signature(function.function if is_plain(function) else partial(function, None))
+    except Exception:  # some callables have none
+        return ()
+    labels: list[str] = []
+    for each in signature.parameters.values():
+        label = _label(each.name) if _SECRET.search(each.name.lower()) else ""
+        if each.kind is each.VAR_POSITIONAL:
+            labels += [label] * MAX_ARGUMENTS
+        elif each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):
+            labels.append(label)
+    return labels if any(labels) else ()
 
 
 def _scalar(value: Any, whole_text: int = MAX_TEXT) -> str:

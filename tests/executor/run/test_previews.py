@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import subprocess
 import sys
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from datetime import date, datetime, timezone, tzinfo
 from decimal import Decimal
@@ -15,6 +16,9 @@ from uuid import UUID
 
 import pytest
 
+from ray_sched.client.functions import plain
+from ray_sched.code.around import with_around
+from ray_sched.code.served import with_settings
 from ray_sched.executor.run.previews import MAX_PREVIEW, in_short
 
 ID = "0b0e7c1e-5a55-4c6b-9d59-3f0c8a1d4711"
@@ -56,7 +60,7 @@ class Pin(str):
 
 
 def of_job(*arguments: Any, **keywords: Any) -> str:
-    return in_short([*arguments, *keywords.values()], [*keywords], is_for_job=True)
+    return in_short(print, [*arguments, *keywords.values()], [*keywords], is_for_job=True)
 
 
 @pytest.mark.parametrize(
@@ -79,7 +83,7 @@ def test_values_and_records_are_shown(value: Any, shown: str) -> None:
 
 
 def test_a_plain_call_gets_fewer_details() -> None:
-    assert in_short([[1, [2], 3, 4], UUID(ID)], ["id"]) == f"[1, <list>, 3, ...], id={ID}"
+    assert in_short(print, [[1, [2], 3, 4], UUID(ID)], ["id"]) == f"[1, <list>, 3, ...], id={ID}"
 
 
 def test_secrets_stay_hidden() -> None:
@@ -165,7 +169,7 @@ django.setup()
 from django.contrib.contenttypes.models import ContentType
 from ray_sched.executor.run.previews import in_short
 django.db.models.sql.Query.get_compiler = lambda *args, **kwargs: exit("a query ran")
-print(in_short([ContentType.from_db("default", ["id"], [4711]), ContentType.objects.all()], [], True))
+print(in_short(print, [ContentType.from_db("default", ["id"], [4711]), ContentType.objects.all()], [], True))
 """
 
 
@@ -177,4 +181,33 @@ def test_a_deferred_django_row_shows_its_key_without_a_query() -> None:
 
 @pytest.mark.parametrize("name", ["SOCIAL_AZUREAD_TENANT_OF_THE_SECOND_CLIENT_SECRET", "db_pass"])
 def test_long_and_abbreviated_names_hide_their_secrets(name):
-    assert "hunter2" not in in_short([{name: "hunter2"}, "hunter2"], [name], is_for_job=True)
+    assert "hunter2" not in in_short(print, [{name: "hunter2"}, "hunter2"], [name], is_for_job=True)
+
+
+def log_in(user: str, password: str, tries: int) -> None: ...
+
+
+class LogIn:
+    __slots__ = ()
+
+    def __call__(self, library: object, user: str, password: str, tries: int) -> None: ...
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        plain(log_in),
+        plain(with_around(log_in, lambda: nullcontext())),  # noqa: PLW0108
+        plain(with_settings(log_in, 4, None, None, None)),
+        lambda library, user, password, tries: None,
+        LogIn(),
+    ],
+)
+def test_a_positional_secret_is_hidden_by_the_name_of_its_parameter(function: Any) -> None:
+    assert in_short(function, ["bob", "hunter2", 3], []) == "'bob', password=<hidden>, 3"
+    assert in_short(function, ["bob", 3], ["tries"]) == "'bob', tries=3"
+
+
+def test_a_single_secret_and_variadic_ones_are_hidden() -> None:
+    assert in_short(plain(lambda api_key: None), ["hunter2"], []) == "api_key=<hidden>"
+    assert "hunter2" not in in_short(plain(lambda user, *secrets: None), ["bob", "hunter2", "hunter2"], [])
