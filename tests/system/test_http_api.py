@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import date
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -348,3 +349,18 @@ def test_a_parameter_with_the_name_affinity_stays_an_argument(client: Client, ht
             assert http.post(f"/functions/{name}?affinity={value}").json() == value
         assert "placement hint" not in str(paths[f"/functions/{name}"])
     assert "placement hint" in str(paths)
+
+
+def test_amounts_that_differ_in_their_last_digit_are_no_duplicates(
+    http: httpx.Client, client: Client
+) -> None:
+    @client.function(name="pay")
+    def pay(amount: Decimal) -> str:
+        return str(amount)
+
+    def post(amount: str) -> httpx.Response:
+        return http.post("/functions/pay", content=f"[{amount}]", headers={"Idempotency-Key": "payment"})
+
+    for _ in range(2):
+        assert post("1.000000000000000001").json() == "1.000000000000000001"
+    assert post("1.000000000000000002").status_code == 422
