@@ -32,7 +32,6 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import GossipState
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.cluster.ray_internals import DEFAULT_GROUP
-from ray_sched.cluster.turns import Turn
 from ray_sched.config import Config
 from ray_sched.core.catalog.members import Roster
 from ray_sched.core.catalog.updates import Update
@@ -250,7 +249,7 @@ class SchedulerActor:
         return self._handle
 
     @ray.method(concurrency_group="api")
-    async def serve(self, turn: Turn, body: bytes, *resolved: Any) -> Any:
+    async def serve(self, turn: bytes, body: bytes, *resolved: Any) -> Any:
         return await self._handle_methods().serve(turn, body, resolved)
 
     register = _direct("register")

@@ -7,6 +7,7 @@ among them to Ray, which starts the method when their values are there.
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
@@ -16,7 +17,7 @@ import ray
 from ray_sched import pickling
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.options import DEFAULTS, NAMES, Options
-from ray_sched.cluster.turns import Turn
+from ray_sched.cluster.turns import TurnCounter
 from ray_sched.code import sources
 from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import build_function
@@ -26,7 +27,7 @@ from ray_sched.errors import BadMessageError
 from ray_sched.runtime import placeholders
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.pickler import REDUCERS
-from ray_sched.serialization.values import PROTOCOL
+from ray_sched.serialization.values import NUMBERS, PROTOCOL
 from ray_sched.wire import cloudburst_pb2 as cb
 
 _CALL_OPTIONS: Final = frozenset(NAMES)
@@ -40,6 +41,10 @@ _METHODS: Final = frozenset(
     ("register", "register_dag", "delete_dag", "list", "get", "put", "future", "cancel", "jobs", "limit")
 ).union(OPTIONS)
 
+_BUILT_IN: Final = NUMBERS | {str, bytes}
+
+_counters: Final[dict[int, TurnCounter]] = {}
+"""By the hash of the actor, because all its handles in a process share one order."""
 _found_refs: Final[ContextVar[list[Any] | None]] = ContextVar("found_refs", default=None)
 """While a request is pickled: the `ObjectRef`s in it."""
 
@@ -54,16 +59,17 @@ class HandleRequest(NamedTuple):
 
     def packed(self) -> tuple[Any, ...]:
         """Return the request's pickle, followed by the `ObjectRef`s in it. Raises what pickling raises."""
-        refs: list[Any] = []
+        fields, refs = tuple(self), list[Any]()
+        if _BUILT_IN.issuperset(map(type, (*self.args, *self.keywords.values(), *self.options.values()))):
+            return (pickle.dumps(fields, PROTOCOL),)  # the search for code would take far longer
         with placeholders.using(_found_refs, refs):
-            return pickling.dumps(self, PROTOCOL), *refs
+            return pickling.dumps(fields, PROTOCOL), *refs
 
     @staticmethod
     def unpacked(body: bytes, values: Sequence[Any]) -> HandleRequest:
         """Return the request in a pickle, with `values` in the places of its `ObjectRef`s."""
         with placeholders.using(placeholders.reading, lambda number: values[int(number)]):
-            request: HandleRequest = unpickling.load(body)
-        return request
+            return HandleRequest(*unpickling.load(body))
 
 
 def _reduce_ref(ref: Any) -> Any:
@@ -152,9 +158,11 @@ class Method:
         request = HandleRequest(self._name, args, keywords, ours)
         if self._name == "register":
             request = _registration(*args, **keywords)
-        serve, (body, *refs) = self._actor.serve.options(**for_ray), request.packed()
-        sender = f"{ray.get_runtime_context().get_worker_id()} {hash(self._actor)}"
-        return serve.remote(Turn.next(sender, is_counted=not refs), body, *refs)
+        serve = self._actor.serve.options(**for_ray) if for_ray else self._actor.serve
+        body, *refs = request.packed()
+        counter = _counters.get(key := hash(self._actor)) or _counters.setdefault(key, TurnCounter())
+        with counter.sending(is_counted=not refs) as turn:
+            return serve.remote(turn.packed(), body, *refs)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):

@@ -15,9 +15,9 @@ import builtins
 import contextlib
 import inspect
 import textwrap
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import contact_of_actor
@@ -58,7 +58,6 @@ _UNORDERED: Final = (
     "or use ray_sched.get_scheduler(), which keeps the order"
 )
 
-T = TypeVar("T")
 Wait = Coroutine[Any, Any, "RemoteValue"]
 
 
@@ -122,9 +121,9 @@ class HandleMethods:
         self._threads.close()
         self._client.close()
 
-    async def serve(self, turn: Turn, body: bytes, resolved: Sequence[Any]) -> Any:
+    async def serve(self, turn: bytes, body: bytes, resolved: Sequence[Any]) -> Any:
         """Carry out a packed request. `resolved` are the values of its `ObjectRef`s."""
-        async with self._turns.take(turn):
+        async with self._turns.take(Turn.unpacked(turn)):
             result = await self._take_effect(HandleRequest.unpacked(body, resolved))
         return await _final(result)
 
@@ -145,7 +144,9 @@ class HandleMethods:
             earlier = []
             self._writes.add(done)
         try:
-            async with self._turns.take(Turn(_subject_of(request), 0, is_counted=False)):
+            async with self._turns.take(
+                Turn(_subject_of(request).encode(errors="replace"), 0, is_counted=False)
+            ):
                 for write in earlier:
                     await write.wait()
                 result = await self._take_effect(request)
@@ -218,7 +219,8 @@ class HandleMethods:
         timeout_s = (options if "timeout_s" in options else keywords).pop("timeout_s", None)
         name, *arguments = args or [keywords.pop("name", None)]
         function = await self._function(name, options)
-        return await self._send(partial(function, *arguments, **keywords), timeout_s)
+        may_block = self._may_block(name, function.call_options, (*arguments, *keywords.values()))
+        return await self._send(partial(function, *arguments, **keywords), timeout_s, may_block)
 
     async def call_dag(
         self, options: Any, /, name: str, args: Any = None, *, timeout_s: float | None = None
@@ -232,7 +234,7 @@ class HandleMethods:
             maker = client.router.maker(name, chosen)
             return maker.call_dag(name, given, options=chosen, timeout_s=client.timeout_or_default(None))
 
-        return await self._send(send, timeout_s)
+        return await self._send(send, timeout_s, self._may_block(name, chosen, given.values()))
 
     async def enqueue(self, options: dict[str, Any], name: str, /, *args: Any, **keywords: Any) -> str:
         """Make a job, and return its id."""
@@ -244,20 +246,31 @@ class HandleMethods:
         options = await self._declared.get(OF_FUNCTIONS + check_name("a function", name))
         return RemoteFunction(self._client, name, options=options.changed(changes) if changes else options)
 
-    async def _send(self, send: Callable[[], Future[Any]], timeout_s: float | None) -> Wait:
+    def _may_block(self, name: str, options: Options, arguments: Iterable[Any]) -> bool:
+        """Return whether making a call may take long, or wait for the store or the primary."""
+        if options.detached or options.key is not None or self._client.router.would_wait(name, options):
+            return True
+        return any(map(values.may_be_large, arguments))
+
+    async def _send(self, send: Callable[[], Future[Any]], timeout_s: float | None, may_block: bool) -> Wait:
         """Make a call. `ray.cancel` cancels it if no executor has it yet."""
+        if not may_block:
+            return self._result_unless_cancelled(send(), timeout_s)
         sending = asyncio.ensure_future(self._threads.run("calls", send))
+        try:
+            return self._result_unless_cancelled(await asyncio.shield(sending), timeout_s)
+        except asyncio.CancelledError:
+            with contextlib.suppress(RaySchedError):
+                await self._threads.run("others", (await sending).cancel)
+            raise
 
-        async def unless_cancelled(step: Awaitable[T]) -> T:
-            try:
-                return await step
-            except asyncio.CancelledError:
-                with contextlib.suppress(RaySchedError):
-                    await self._threads.run("others", (await sending).cancel)
-                raise
-
-        future = await unless_cancelled(asyncio.shield(sending))
-        return unless_cancelled(self._result(future, timeout_s))
+    async def _result_unless_cancelled(self, future: Future[Any], timeout_s: float | None) -> RemoteValue:
+        try:
+            return await self._result(future, timeout_s)
+        except asyncio.CancelledError:
+            with contextlib.suppress(RaySchedError):
+                await self._threads.run("others", future.cancel)
+            raise
 
     async def _result(self, future: Future[Any], timeout_s: float | None) -> RemoteValue:
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
