@@ -11,7 +11,18 @@ from contextlib import ExitStack, closing
 from itertools import chain
 from typing import Any, Final
 
-from benchmarks import graphs, grid_search, maps, pipeline, report, starts, sweeps, two_machines, users
+from benchmarks import (
+    graphs,
+    grid_search,
+    interfaces,
+    maps,
+    pipeline,
+    report,
+    starts,
+    sweeps,
+    two_machines,
+    users,
+)
 from benchmarks.bench import Bench, Result, Settings, is_chosen
 from benchmarks.load import StalledError
 from benchmarks.rows import ROWS
@@ -51,6 +62,7 @@ def main() -> int:
                 users.measure(options.only),
                 graphs.measure(options.only),
                 two_machines.measure(options.only),
+                interfaces.measure(options.only, options.rounds),
             ):
                 results.append(result)
                 print(report.line(result), flush=True)

@@ -13,14 +13,13 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any, Final
 
 import numpy as np
-import psutil
 
 import ray_sched
+from benchmarks.cpu_time import cpu_and_wall_s
 from ray_sched.cloudburst import CloudburstConnection
 from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.own_group import free_host
@@ -49,22 +48,11 @@ class Group:
         self.cloudburst.register_dag("line", ["incr", "double"], [("incr", "double")])
         entry = running_groups.find(host)
         assert entry is not None
-        self._supervisor = psutil.Process(entry.pid)
+        self._pid = entry.pid
 
     def measure(self, work: Work) -> tuple[float, float]:
-        """Return the time and the CPU time of some work, in seconds."""
-        processes = [psutil.Process(), *self._supervisor.children(recursive=True)]
-        used_s, began = -sum(_cpu_times_s(processes)), time.perf_counter()
-        work(self)
-        return time.perf_counter() - began, used_s + sum(_cpu_times_s(processes))
-
-
-def _cpu_times_s(processes: list[psutil.Process]) -> Iterator[float]:
-    """Yield the CPU time of each thread. psutil's is only exact to 10 ms."""
-    for process in processes:
-        for file in Path(f"/proc/{process.pid}/task").glob("*/schedstat"):
-            with contextlib.suppress(OSError):  # the thread has ended
-                yield int(file.read_text().split()[0]) / 1e9
+        """Return the CPU time and the time of some work, in seconds."""
+        return cpu_and_wall_s(lambda: work(self), self._pid)
 
 
 def _slowly(items: int) -> Any:
@@ -111,8 +99,8 @@ def main(rounds: int, only: str) -> int:
         print(f"{'':<44}{'default ms':>12}{'temporary ms':>14}{'times':>7}{'CPU times':>11}")
         for name in (name for name in ROWS if only in name):
             turns = [_turn(groups, ROWS[name], number) for number in range(rounds + 1)][1:]
-            default_s, temporary_s = (statistics.median(turn[at][0] for turn in turns) for at in (0, 1))
-            ratio, cpu_ratio = (statistics.median(a[at] / b[at] for a, b in turns) for at in (0, 1))
+            default_s, temporary_s = (statistics.median(turn[at][1] for turn in turns) for at in (0, 1))
+            cpu_ratio, ratio = (statistics.median(a[at] / b[at] for a, b in turns) for at in (0, 1))
             times = f"{default_s * 1e3:>12.1f}{temporary_s * 1e3:>14.1f}"
             print(f"{name:<44}{times}{ratio:>7.2f}{cpu_ratio:>11.2f}")
             worst = max(worst, ratio)
