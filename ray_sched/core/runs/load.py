@@ -179,7 +179,7 @@ class ExecutorLoad:
         self._failed = range(self._failed.start if number == self._failed.stop else number, number + 1)
         self._repeats = 0
         self.due_at, self.is_due = now, True
-        return len(self._failed) == FAILURES_IN_A_ROW
+        return len(self._failed) % FAILURES_IN_A_ROW == 0
 
     def withdraw(self, function: str) -> None:
         """Report that a function is no longer known to be tiny, because calls behind it are overdue."""

@@ -93,3 +93,9 @@ def test_the_next_status_has_the_latest_cache_events_in_order() -> None:
         internal.CacheEvent(key="new", is_cached=True, fetch_us=2000),
     ]
     assert load.take_runs(0, 2.0) == b""
+
+
+def test_queued_calls_go_back_after_every_fifth_failure_in_a_row() -> None:
+    load = ExecutorLoad()
+    failed = [*range(1, 13), *range(14, 20)]  # run 13 succeeds
+    assert [number for number in failed if load.failed(number, 1.0)] == [5, 10, 18]
