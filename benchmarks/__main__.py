@@ -12,9 +12,11 @@ from itertools import chain
 from typing import Any, Final
 
 from benchmarks import (
+    broadcast,
     graphs,
     grid_search,
     interfaces,
+    large_values,
     maps,
     pipeline,
     report,
@@ -62,6 +64,8 @@ def main() -> int:
                 users.measure(options.only),
                 graphs.measure(options.only),
                 two_machines.measure(options.only),
+                large_values.measure(options.only, options.rounds),
+                broadcast.measure(options.only, options.rounds),
                 interfaces.measure(options.only, options.rounds),
             ):
                 results.append(result)
