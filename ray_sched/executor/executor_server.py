@@ -39,6 +39,8 @@ logger = logging.getLogger(__name__)
 
 IN_FLIGHT_S: Final = 0.2
 """Time for which a stopping executor still accepts the calls of other schedulers."""
+GOSSIP_S: Final = 1.0
+"""Time in which a native scheduler notes a departure, and its earlier gossip arrives."""
 LOCAL_STOP_S: Final = 1.0
 """How long a local executor waits for its function. No kill frees its ports if the group's stop times out."""
 
@@ -96,7 +98,7 @@ class ExecutorServer:
             key = table_key(config.kvs.host, config.group_name)
             self._release = LoadedRelease(kind, key, runtime_file(config, "releases"), on_release)
         self._threads: list[threading.Thread] = []
-        self._is_draining = False
+        self._stop_wait_ends_at: float | None = None
 
     def start(self, on_bound: Callable[[], None] = lambda: None) -> None:
         """Bind the ports, answer the calls that the previous process did not finish, and begin to work.
@@ -195,13 +197,28 @@ class ExecutorServer:
 
     def drain(self) -> bool:
         """Ask other schedulers to send no more calls. Return whether some of their calls may still run."""
-        if not self._config.shares_executors:
+        return self._config.shares_executors and (not self._announce_stop() or self.idle_s < IN_FLIGHT_S)
+
+    def _announce_stop(self) -> bool:
+        """Take the next step in telling the schedulers. Return True once their last calls have arrived.
+
+        Native schedulers are told first. If their gossip named this executor after its departure, a
+        Cloudburst scheduler would send it calls for ever.
+        """
+        reports, now = self._parts.reports, time.monotonic()
+        outcomes = reports.outcomes
+        if self._stop_wait_ends_at is None:
+            has_both_kinds = len({each.is_native for each in outcomes.schedulers}) > 1
+            outcomes.only_native = has_both_kinds
+        elif now < self._stop_wait_ends_at:
             return False
-        if not self._is_draining:
-            self._is_draining = True
-            self._parts.reports.stopped()
-            sleep(IN_FLIGHT_S)
-        return self.idle_s < IN_FLIGHT_S
+        elif outcomes.only_native:
+            outcomes.only_native = False
+        else:
+            return True
+        self._stop_wait_ends_at = now + (GOSSIP_S if outcomes.only_native else IN_FLIGHT_S)
+        reports.stopped()
+        return False
 
     def stop(self, timeout_s: float = 3.0) -> None:
         """Notify the schedulers, close the ports, and end the threads. May be called again.
@@ -212,8 +229,10 @@ class ExecutorServer:
         """
         if not self._threads or self._parts.stopping.is_set():
             return
-        self.drain()
-        if not self._is_draining:
+        if self._config.shares_executors:
+            while not self._announce_stop():
+                sleep(IN_FLIGHT_S / 4)
+        else:
             self._parts.reports.stopped()
         self._parts.stopping.set()
         deadline = time.monotonic() + (min(timeout_s, LOCAL_STOP_S) if self._is_local else timeout_s)

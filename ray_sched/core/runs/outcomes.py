@@ -43,6 +43,8 @@ class IngressSession:
     def __init__(self, address: str, session: int, last_report: int, now: float) -> None:
         self.address = address
         self.session = session
+        self.is_native = False
+        """True once the scheduler has sent a run or a heartbeat."""
         self.received = self.saved = 0
         """The latest run that has arrived, and the latest one that the journal names.
 
@@ -96,6 +98,8 @@ class Outcomes:
         """
         self.has_ended = False
         """True if the executor has stopped taking runs."""
+        self.only_native = False
+        """While this is true, Cloudburst schedulers get no status."""
         self.keeps_blocks = keeps_blocks
         """True if `on_run` may return a `RunBlock` in the place of each item of a map."""
         self._save = save
@@ -173,6 +177,7 @@ class Outcomes:
         if (scheduler := self._scheduler(run.session)) is None:  # the Ingress has to learn it from a status
             self.has_news = True
             return []
+        scheduler.is_native = True
         scheduler.heard_at, ids, arguments = now, run.ids[:], run.arguments[:]
         if run.HasField("receipt"):
             self._on_receipt(scheduler, run)
@@ -365,6 +370,8 @@ class Outcomes:
         """Yield the statuses to send: the address, and the serialized fields of the session."""
         self.has_news = False
         for each in self.schedulers:
+            if self.only_native and not each.is_native:
+                continue
             if each.saved != each.received:  # the next process must not take what this one has reported
                 each.saved = each.received
                 self._save((RECEIVED, each.session, each.received))
