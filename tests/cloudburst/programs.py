@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pickle
 import random
+import socket
 import threading
 import time
 import uuid
@@ -75,7 +76,8 @@ class Executor:
     """An executor thread with its start script, which restarts it after an unpin or a crash.
 
     It does one thing at a time, and reads its ports in the real order. So it reads an unpin before its queued
-    calls. `lost` has the ids of the calls that it had received and not finished at an exit.
+    calls. `lost` has the ids of the calls that it had received and not finished at an exit. A process exits
+    only when its statuses are delivered, so it hangs while one of its schedulers is down.
     """
 
     def __init__(self, ip: str, tid: int, schedulers: Sequence[str], management: str, anna: Anna) -> None:
@@ -108,6 +110,8 @@ class Executor:
             with zmq.Context() as context, closing(Pusher()) as self._pusher:
                 self._run_process(context)
             time.sleep(RESTART_S)
+            while not (self._is_stopped or all(map(_takes_statuses, self._schedulers))):
+                time.sleep(RESTART_S)
 
     def _run_process(self, context: zmq.Context[Any]) -> None:
         handlers = {
@@ -120,9 +124,9 @@ class Executor:
         }
         sockets = {port: context.socket(zmq.PULL) for port in handlers}
         poller = zmq.Poller()
-        for port, socket in sockets.items():
-            socket.bind(self.address(port))
-            poller.register(socket, zmq.POLLIN)
+        for port, pull in sockets.items():
+            pull.bind(self.address(port))
+            poller.register(pull, zmq.POLLIN)
         self._loaded: dict[str, Callable[..., Any]] = {}
         self._schedules: dict[tuple[str, str], m.DagSchedule] = {}
         self._triggers = defaultdict[tuple[str, str], list[m.DagTrigger]](list)
@@ -134,9 +138,9 @@ class Executor:
             while not (self._must_exit or self._is_stopped):
                 ready = dict(poller.poll(20))
                 work_began = time.monotonic()
-                for port, socket in sockets.items():
-                    while socket in ready and socket.poll(0):
-                        handlers[port](socket.recv())
+                for port, pull in sockets.items():
+                    while pull in ready and pull.poll(0):
+                        handlers[port](pull.recv())
                         if port != "schedule":
                             break
                 now = time.monotonic()
@@ -151,8 +155,8 @@ class Executor:
         self.lost.update(id for id, _ in self._schedules)
         while sockets["schedule"].poll(0):
             self.lost.add(m.DagSchedule.FromString(sockets["schedule"].recv()).id)
-        for socket in sockets.values():
-            socket.close(0)
+        for pull in sockets.values():
+            pull.close(0)
 
     def _report(self, utilization: float = 0.0) -> None:
         status = m.ThreadStatus(
@@ -219,7 +223,8 @@ class Executor:
         key = schedule.output_key or id
         if name not in self._loaded:
             self.lost.add(id)
-            self._anna.write(key, value_of((f"ERROR: {name} not in function cache", b"")).SerializeToString())
+            error = f"ERROR: {name} not in function cache", _reply(error=m.EXECUTION_ERROR)
+            self._anna.write(key, value_of(error).SerializeToString())
             return
         passed = [value for trigger in triggers for value in trigger.arguments.values]
         result = self._run(name, [*schedule.arguments[name].values, *passed])
@@ -239,6 +244,11 @@ class Executor:
         if self._is_departing and not self._schedules:
             self._pusher.push(ports.tcp(self._management, ports.MGMT_DEPART), self.ip.encode())
             self._is_stopped = True
+
+
+def _takes_statuses(ip: str) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((ip, ports.STATUS)) == 0
 
 
 def _port_at(location: str, port: str) -> str:
@@ -307,6 +317,8 @@ class Scheduler:
 
     def _create_dag(self, raw: bytes) -> bytes:
         dag = m.Dag.FromString(raw)
+        if dag.name in self.dags:
+            return _reply(error=m.DAG_ALREADY_EXISTS)
         self._anna.write(dag.name, raw)
         for function in dag.functions:
             location = min(self.free)
@@ -339,6 +351,8 @@ class Scheduler:
         return _reply(success=True, response_id=id)
 
     def _delete_dag(self, name: bytes) -> bytes:
+        if name.decode() not in self.dags:
+            return _reply(error=m.NO_SUCH_DAG)
         for function in self.dags.pop(name.decode()).functions:
             for location in self.locations[function.name]:
                 self._pusher.push(_port_at(location, "unpin"), function.name.encode())

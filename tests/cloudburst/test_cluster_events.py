@@ -122,14 +122,14 @@ def test_executors_that_have_run_one_shot_calls_are_restarted_for_pins(
 
 # --- generated events ---
 
-EVENTS: Final = 8
+EVENTS: Final = 9
 
 
 class Events:
     """Draws events while calls go on. The oracle is Cloudburst's scheduler, which only forwards calls.
 
     With it, a call is lost only if its executor exits with the call, at an order of the management node or in
-    a crash. Departures, replicas and deletions lose no call.
+    a crash. Departures, replicas, deletions and a scheduler's restart lose no call.
     """
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
@@ -142,15 +142,18 @@ class Events:
         self.log: list[str] = []
 
     def run(self) -> None:
-        events = [self._depart, self._unpin, self._replicate, self._delete, self._crash]
-        for event in self._rng.sample(events, len(events)) + self._rng.choices(
-            events, k=EVENTS - len(events)
-        ):
+        events = [self._depart, self._unpin, self._replicate, self._delete]
+        events += [self._crash, self._kill, self._restart_scheduler]
+        events += self._rng.choices(events, k=EVENTS - len(events))
+        for event in self._rng.sample(events, EVENTS):
             self._call_for(self._rng.uniform(0.0, PERIOD_S))
             self.log.append(event.__name__)
             event()
         self._call_until(lambda: {FIRST, LAST} <= {f for each in self._executors for f in each.functions})
         self._call_for(PERIOD_S)
+
+    def safe_calls(self) -> list[Accepted]:
+        return [call for call in self.calls if call.key not in self.may_be_lost]
 
     def _call(self) -> None:
         rng, client = self._rng, self._rng.choice(self._schedulers.clients)
@@ -193,6 +196,23 @@ class Events:
         executor = self._pinned()
         self._lose_process(executor, executor.crash)
 
+    def _kill(self) -> None:
+        """End an executor for good, as an exception in its function does."""
+        executor = self._pinned()
+        self._lose_process(executor, executor.close)
+        self._executors += self._cluster.old_executors(1, *self._schedulers.hosts)
+
+    def _restart_scheduler(self) -> None:
+        """Replace a scheduler while the executors have calls, and it has none in its own queues."""
+        number = self._rng.randrange(len(self._schedulers.hosts))
+        self._cluster.assert_only_results(self.safe_calls())
+        client = self._schedulers.clients[number]
+        calls = [*filter(None, (call_dag(client, x, last_s=0.3) for x in range(4)))]
+        self._cluster.assert_only_results(calls[:1])
+        self.calls += calls
+        self._schedulers.groups[number].close()
+        self._schedulers.groups[number] = self._cluster.group(self._schedulers.hosts[number])
+
     def _lose_process(self, executor: Executor, end: Callable[[], object]) -> None:
         """End a process between two calls, so that it loses exactly those that it has."""
         starts, before = executor.starts, {*executor.lost}
@@ -206,7 +226,7 @@ class Events:
 def test_an_error_is_final_and_only_an_exit_loses_calls(cluster: Cluster, seed: int) -> None:
     events = Events(cluster, seed)
     events.run()
-    cluster.assert_only_results([call for call in events.calls if call.key not in events.may_be_lost])
+    cluster.assert_only_results(events.safe_calls())
     for call, values in zip(events.calls, cluster.outcomes(events.calls), strict=True):
         assert call.expected not in values or {*values} == {call.expected}, f"{values} after {events.log}"
     assert len(events.calls) > 2 * len(events.may_be_lost)

@@ -24,6 +24,7 @@ from tests.cloudburst.cluster import (
     CheckingClient,
     Cluster,
     call_dag,
+    call_one_shot,
     create_dag,
     holder,
     pins_of,
@@ -57,8 +58,8 @@ class Operator:
         if command == "up":
             self._up(arguments)
         elif command == "down":
-            for executor in self.executors[arguments[-1]]:
-                eventually(lambda executor=executor: not executor.drain(), "the executor has drained")
+            executors = self.executors[arguments[-1]]
+            eventually(lambda: not sum(each.drain() for each in executors), "the executors have drained")
             self.groups.pop(arguments[-1]).close()
         else:
             result = CliRunner().invoke(main.main, [command, *arguments])
@@ -99,8 +100,8 @@ def await_gossip(group: Member, updates: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("goes_back", [False, True], ids=["to the end", "back from step 5"])
-def test_the_guide_and_its_undos_lose_no_call(cluster: Cluster, goes_back: bool) -> None:
+@pytest.mark.parametrize("way", ["back from steps 3 and 5", "back from step 7", "to the end"])
+def test_the_guide_and_its_undos_lose_no_call(cluster: Cluster, way: str) -> None:
     operator, listed = Operator(cluster), cluster.management
     old, new, final = (operator.hosts[name] for name in ("OLD", "NEW", "FINAL"))
     machines = new_address(), new_address()
@@ -113,8 +114,9 @@ def test_the_guide_and_its_undos_lose_no_call(cluster: Cluster, goes_back: bool)
         await_dag(operator.groups[new])
 
     def undo_start() -> None:
-        listed.schedulers = [old]
+        listed.schedulers = [each for each in listed.schedulers if each != new]
         operator.run(f"ray-sched down --host {new}")
+        listed.schedulers = [old]
 
     def add_machines() -> None:
         for machine in machines:
@@ -139,14 +141,16 @@ def test_the_guide_and_its_undos_lose_no_call(cluster: Cluster, goes_back: bool)
         for executor in executors:
             executor.close()
 
-    def restart_executors() -> None:
-        executors[:] = cluster.old_executors(len(executors), old, new, ip=executors[0].ip)
-        cluster.await_executors(operator.groups[new], executors)
-        undo_machines()
+    def restart_cloudburst() -> None:
+        nonlocal scheduler
+        scheduler = cluster.old_scheduler(old)
+        executors[:] = cluster.old_executors(len(executors), old, ip=executors[0].ip)
+        eventually(lambda: len(scheduler.free) == len(executors), "the executors have reported")
+        assert create_dag(cluster.client(old)).success
 
     def restart_machines(schedulers: str) -> None:
         for machine in machines:
-            operator.step(6, machine, NEW=schedulers)
+            operator.step(5, machine, NEW=schedulers)
 
     def replace_anna() -> None:
         operator.step(7)
@@ -166,17 +170,39 @@ def test_the_guide_and_its_undos_lose_no_call(cluster: Cluster, goes_back: bool)
                 action()
                 client.await_calls()
 
-        perform(start_new, add_machines, lambda: client.move_to(new), stop_old, stop_executors)
-        if goes_back:
-            perform(restart_executors, restart_old, lambda: client.move_to(old), undo_start)
-            return
-        perform(lambda: restart_machines(new), lambda: restart_machines(f"{old},{new}"))
-        perform(lambda: restart_machines(new), replace_anna, undo_replacement, replace_anna)
-        for host in (*machines, new):
-            operator.run(f"ray-sched down --host {host}")
-        cluster.anna.silent = True
-        client.await_calls()
-    assert operator.groups[final].connect().get("kept") == "changed"
+        undo_3_to_1 = lambda: client.move_to(old), undo_machines, undo_start
+        steps_1_to_3 = start_new, add_machines, lambda: client.move_to(new)
+        if way == "back from steps 3 and 5":
+            perform(*steps_1_to_3, *undo_3_to_1)
+        perform(*steps_1_to_3, stop_old, lambda: restart_machines(new))
+        if way == "back from steps 3 and 5":
+            perform(lambda: restart_machines(f"{old},{new}"), restart_old, lambda: client.move_to(old))
+        elif way == "back from step 7":
+            perform(stop_executors, replace_anna, undo_replacement, restart_cloudburst, *undo_3_to_1)
+        else:
+            perform(stop_executors, replace_anna, undo_machines, undo_start)
+            cluster.anna.silent = True
+            client.await_calls()
+            assert operator.groups[final].connect().get("kept") == "a value"
+
+
+def test_a_stopping_executor_tells_a_cloudburst_scheduler_after_the_gossip_has_dropped_it(
+    cluster: Cluster,
+) -> None:
+    old, new = new_address(), new_address()
+    scheduler, group = cluster.old_scheduler(old), cluster.group(new)
+    machine = cluster.group(new_address(), **{"executor.scheduler_ips": (old, new)})
+    (executor,) = cluster.native_executors(machine, 1)
+    client = cluster.client(new)
+    cluster.await_executors(group, [executor])
+    cluster.register(client)
+    cluster.assert_only_results([call_one_shot(client, 1)])
+    eventually(lambda: scheduler.free, "the executor has reported")
+
+    assert executor.drain()
+    eventually(lambda: group.actors[names.POLICY].unknown([(executor.ip, 0)]), "the group has removed it")
+    assert scheduler.free
+    eventually(lambda: not (executor.drain() or scheduler.free), "both schedulers have removed it")
 
 
 @pytest.mark.parametrize("reports", [False, True], ids=["known from gossip", "reporting"])
