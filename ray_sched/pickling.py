@@ -27,6 +27,7 @@ import cloudpickle
 from ray_sched.errors import OtherPythonError
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import arrays, cloudpickle_internals, own_modules, reducers
+from ray_sched.serialization.lazy_annotations import lazy_attributes
 from ray_sched.serialization.pickler import REDUCERS, Pickler
 
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
@@ -409,7 +410,7 @@ def _attributes_of(cls: type, sent: dict[str, Any]) -> dict[str, Any]:
 
     own = {name: value for name, value in [*vars(cls).items()] if name in sent or is_override(name, value)}
     members = _members_of(cls)
-    return {name: value for name, value in (own | sent).items() if name not in members}
+    return {name: value for name, value in (own | sent | lazy_attributes(cls)).items() if name not in members}
 
 
 def member_attributes(cls: type) -> dict[str, dict[str, Any]]:

@@ -20,8 +20,24 @@ if sys.version_info < (3, 14):
     def with_readable_annotations(function: FunctionType) -> FunctionType:
         return function
 
+    def lazy_attributes(cls: type) -> dict[str, Any]:
+        return {}
+
 else:
-    from annotationlib import Format, get_annotations
+    from annotationlib import Format, call_annotate_function, get_annotations
+
+    def lazy_attributes(cls: type) -> dict[str, Any]:
+        """Return a class's `__annotations__` as an attribute, if cloudpickle would leave them out.
+
+        Reading them from the class would cache them there, which counts as a change of the class.
+        """
+        annotate = vars(cls).get("__annotate_func__")
+        if annotate is None or "__annotations_cache__" in vars(cls):
+            return {}
+        try:
+            return {"__annotations__": annotate(Format.VALUE)}
+        except Exception:
+            return {"__annotations__": call_annotate_function(annotate, Format.STRING, owner=cls)}
 
     def read_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
         """Return a function's signature. Raises as `inspect.signature`, but not because of annotations."""

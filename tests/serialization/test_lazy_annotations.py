@@ -10,6 +10,7 @@ from ray_sched import pickling
 from ray_sched.client.functions import plain
 from ray_sched.code.around import with_around
 from ray_sched.code.signatures import signature_of
+from ray_sched.serialization import unpickling
 
 SOURCE = """
 import contextlib
@@ -29,3 +30,15 @@ def test_such_a_function_has_a_pickle_and_a_signature() -> None:
     assert json.loads(signature_of(function))["text"] == "(x: 'Unknown', *, plus: int = 0) -> 'Unknown'"
     with pytest.raises(NameError):  # the program's own function is unchanged
         _ = script["double"].__annotations__
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="classes have their annotations as an attribute there")
+def test_a_class_keeps_its_annotations(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = {"__name__": "__main__"}
+    exec("class Known: x: int\nclass Other: x: Unknown", script)
+    pickled = pickling.dumps([script["Known"], script["Other"]], 5)
+    monkeypatch.setattr(unpickling, "program_modules", frozenset())
+    with unpickling.loading(unpickling.Version()):
+        known, other = unpickling.load(pickled)
+    assert known is not script["Known"]
+    assert (known.__annotations__, other.__annotations__) == ({"x": int}, {"x": "Unknown"})
