@@ -10,12 +10,13 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final, Generic, TypeVar
 
 from ray_sched.asyncio_internals import running_loop
+from ray_sched.blobs.shared_files import Content
 from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.unused import when_unused
 from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
 from ray_sched.runtime import nesting
-from ray_sched.serialization.values import loads
+from ray_sched.serialization.values import from_content, loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
@@ -33,7 +34,12 @@ class Items:
     future: Future[Any]
 
     def __init__(self) -> None:
-        self._unread: deque[bytes] = deque()
+        self._unread: deque[bytes | Content | cb.BlobRef] = deque()
+        """A large item is a reference to its file, until that is opened."""
+        self._sent_again: dict[int, bytes] = {}
+        """The bytes of such files, by the numbers of their items."""
+        self._wants_bytes = False
+        """Whether a file could not be opened."""
         self._is_broken = False
         """Whether an item was lost, because a connection broke."""
         self._received = self._read = self._reported = self._unreported_bytes = 0
@@ -45,6 +51,7 @@ class Items:
         connection: Connection,
         abandon: Callable[[], None],
         flush: Callable[[], None],
+        open_file: Callable[[cb.BlobRef], Content | None],
     ) -> None:
         """Attach the call's future, and the connection of the scheduler that gets the call.
 
@@ -52,6 +59,7 @@ class Items:
         """
         self._connection = connection
         self._abandon, self._flush = abandon, flush
+        self._open_file = open_file
         self.future = future
         future.add_done_callback(self._on_done)
 
@@ -61,16 +69,50 @@ class Items:
         self._wake()
 
     def add(self, progress: cb.Progress) -> None:
+        is_file = progress.HasField("file")
+        if is_file and progress.item and progress.number >= self._read:
+            self._sent_again[progress.number] = progress.item
         if progress.number == self._received:
             if not self._received:
                 self._connection.call_later(REPORT_S, self._keep_reporting)
-            self._unread.append(progress.item)
+            self._unread.append(progress.file if is_file else progress.item)
             self._received += 1
         self._is_broken |= progress.number > self._received
         self._wake()
 
-    def take(self) -> bytes | None:
+    def take(self) -> bytes | Content | None:
         """Wait for the next item. None: there is no further one, and the future is done."""
+        self._wait()
+        while (file := self._next_file()) is not None:
+            self._on_opened(self._open_file(file))
+            self._wait()
+        return self._pop()
+
+    async def take_async(self) -> bytes | Content | None:
+        """Wait for the next item, as `take` does, without blocking the event loop."""
+        await self._wait_async()
+        while (file := self._next_file()) is not None:
+            self._on_opened(await asyncio.to_thread(self._open_file, file))
+            await self._wait_async()
+        return self._pop()
+
+    def _next_file(self) -> cb.BlobRef | None:
+        """Return the file of the next item, if that still has to be opened."""
+        if not self._unread or not isinstance(file := self._unread[0], cb.BlobRef):
+            return None
+        if (content := self._sent_again.pop(self._read, None)) is None:
+            return file
+        self._unread[0] = Content(bytearray(content))
+        return None
+
+    def _on_opened(self, content: Content | None) -> None:
+        if content is None:
+            self._wants_bytes = True
+            self._report()
+        else:
+            self._unread[0] = content
+
+    def _wait(self) -> None:
         if not self._is_ready():
             changed = threading.Event()
             self._wake = changed.set
@@ -79,10 +121,8 @@ class Items:
                 while not self._is_ready():
                     changed.wait()
                     changed.clear()
-        return self._pop()
 
-    async def take_async(self) -> bytes | None:
-        """Wait for the next item, as `take` does, without blocking the event loop."""
+    async def _wait_async(self) -> None:
         loop = asyncio.get_running_loop()
         changed: asyncio.Future[None] = loop.create_future()
         self.future.check_wait()
@@ -101,7 +141,6 @@ class Items:
                 changed = loop.create_future()
         finally:
             self._wake = lambda: None
-        return self._pop()
 
     def cancel_if_waiting(self) -> None:
         """Ask the scheduler to end the call unless an executor has it. The future gets the outcome."""
@@ -117,6 +156,12 @@ class Items:
     def _is_ready(self) -> bool:
         """Return whether an item or the end has come. Raises TimedOutError if the next item is lost."""
         is_done = self.future.has_ended()
+        if self._wants_bytes and self._next_file() is not None:
+            if not is_done:
+                return False
+            self._unread.clear()  # the file has ended with its executor
+            if self.future.exception(0) is not None:
+                return True
         if not self._unread and (self._is_broken or (is_done and self._read < self._count())):
             self.close()
             raise TimedOutError(
@@ -132,23 +177,28 @@ class Items:
         except RaySchedError:
             return 0
 
-    def _pop(self) -> bytes | None:
-        item = self._unread.popleft() if self._unread else None
-        if item is not None:
-            self._read += 1
-            self._unreported_bytes += len(item)
-            if (
-                2 * (self._read - self._reported) >= MAX_UNREAD_ITEMS
-                or 2 * self._unreported_bytes >= MAX_UNREAD_BYTES
-            ):
-                self._reported, self._unreported_bytes = self._read, 0
-                self._request(pb.Credit(id=self.future.id, read=self._read), CREDIT)
+    def _pop(self) -> bytes | Content | None:
+        if not self._unread:
+            return None
+        item = self._unread.popleft()
+        assert not isinstance(item, cb.BlobRef)
+        self._read += 1
+        self._sent_again.pop(self._read - 1, None)
+        # A file is reported at once, or a generator that ends would send its bytes.
+        self._unreported_bytes += len(item) if isinstance(item, bytes) else MAX_UNREAD_BYTES
+        is_half_full = 2 * (self._read - self._reported) >= MAX_UNREAD_ITEMS
+        if is_half_full or 2 * self._unreported_bytes >= MAX_UNREAD_BYTES:
+            self._reported, self._unreported_bytes = self._read, 0
+            self._report()
         return item
 
     def _keep_reporting(self) -> None:
         if not self.future.has_ended():
-            self._request(pb.Credit(id=self.future.id, read=self._read), CREDIT)
+            self._report()
             self._connection.call_later(REPORT_S, self._keep_reporting)
+
+    def _report(self) -> None:
+        self._request(pb.Credit(id=self.future.id, read=self._read, wants_bytes=self._wants_bytes), CREDIT)
 
     def _request(self, message: pb.Credit | pb.Cancellation, message_type: bytes) -> None:
         with contextlib.suppress(NotRunningError):
@@ -200,9 +250,9 @@ class Stream(Generic[T], Iterator[T], AsyncIterator[T]):
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _next(self, raw: bytes | None) -> T:
+    def _next(self, raw: bytes | Content | None) -> T:
         if raw is not None:
-            item: T = loads(raw)
+            item: T = loads(raw) if isinstance(raw, bytes) else from_content(raw)
             return item
         if self._rest is None:  # a function that is no generator may have returned a list
             self._rest = iter(())

@@ -88,10 +88,11 @@ def _json_of(value: cb.Value) -> bytes:
     return b'"%s"' % data_url_of(value.body).encode() if value.type == cb.BYTES else value.body
 
 
-async def _as_json(item: bytes | None, items: Items) -> AsyncIterator[bytes]:
+async def _as_json(item: object, items: Items) -> AsyncIterator[bytes]:
     """Yield this item and the further ones. Raises ProblemError."""
     try:
         while item is not None:
+            assert isinstance(item, bytes), "JSON is never in a file"
             yield _json_of(parse(cb.Value, item))
             item = await items.take_async()
         _check(parse(cb.Value, items.future.raw(0)), items.future.what)

@@ -320,7 +320,7 @@ class FunctionCall(_message.Message):
     def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., depth: _Optional[int] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("source", "number", "item", "lines", "is_start", "work", "arguments", "record", "read", "warning")
+    __slots__ = ("source", "number", "item", "lines", "is_start", "work", "arguments", "record", "read", "warning", "file")
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ITEM_FIELD_NUMBER: _ClassVar[int]
@@ -331,6 +331,7 @@ class Progress(_message.Message):
     RECORD_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
     WARNING_FIELD_NUMBER: _ClassVar[int]
+    FILE_FIELD_NUMBER: _ClassVar[int]
     source: str
     number: int
     item: bytes
@@ -341,7 +342,8 @@ class Progress(_message.Message):
     record: LoggedRecord
     read: EnvironmentRead
     warning: str
-    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ..., is_start: bool = ..., work: _Optional[_Union[WorkDone, _Mapping]] = ..., arguments: _Optional[str] = ..., record: _Optional[_Union[LoggedRecord, _Mapping]] = ..., read: _Optional[_Union[EnvironmentRead, _Mapping]] = ..., warning: _Optional[str] = ...) -> None: ...
+    file: BlobRef
+    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ..., is_start: bool = ..., work: _Optional[_Union[WorkDone, _Mapping]] = ..., arguments: _Optional[str] = ..., record: _Optional[_Union[LoggedRecord, _Mapping]] = ..., read: _Optional[_Union[EnvironmentRead, _Mapping]] = ..., warning: _Optional[str] = ..., file: _Optional[_Union[BlobRef, _Mapping]] = ...) -> None: ...
 
 class LoggedRecord(_message.Message):
     __slots__ = ("attributes", "is_silent")

@@ -148,6 +148,7 @@ class Submitter:
             self.channel.connection,
             partial(self._table.fail, call, closed),
             self.channel.batches.send,
+            self.futures.open_item,
         )
 
     def _add_outer_locks(self, call: PendingCall) -> None:

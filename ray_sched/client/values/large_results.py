@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from ray_sched.blobs.reader import NowhereError, Reader, Ref, Store, at_result_key, no_store
+from ray_sched.blobs.reader import Kind, NowhereError, Reader, Ref, Store, at_result_key, no_store
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.transfers import Fetcher
@@ -138,6 +138,14 @@ class LargeResults:
         """Return a large stored value; None if it has changed meanwhile. Raises as `KvsClient.get` does."""
         try:
             return open_left_out(self._kvs, key, value, self._reader, may_connect=self._may_connect).content
+        except NowhereError:
+            return None
+
+    def open_item(self, file: cb.BlobRef) -> Content | None:
+        """Return a large item of a stream; None if it cannot be reached."""
+        ref = Ref(Kind.ARGUMENT, file.name, file.origins if self._may_connect else ())
+        try:
+            return self._reader.open(ref, no_store)
         except NowhereError:
             return None
 
