@@ -18,7 +18,6 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import json
 import subprocess
@@ -304,7 +303,9 @@ class CommandLine:
         return subprocess.check_output(command, text=True).splitlines()
 
     def calls(self, name: str, values: Values) -> Values:
-        return [ast.literal_eval("".join(self._run("call", name, json.dumps(each)))) for each in values]
+        printed = ("".join(self._run("call", name, json.dumps(each))) for each in values)
+        # The command prints a repr, for which `ast.literal_eval` would take longer than the call.
+        return [json.loads(text.replace("'", '"')) for text in printed]
 
     def listed(self, name: str) -> Values:
         return self._run("jobs", "--function", name, "--json")
