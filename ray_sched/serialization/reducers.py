@@ -15,6 +15,8 @@ from pickle import PicklingError
 from types import CodeType
 from typing import Any, Final
 
+import cloudpickle
+
 from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickler import REDUCERS
 
@@ -154,6 +156,15 @@ def _reduce_type_parameter(parameter: Any) -> Any:
     return parameter.__name__ if _is_installed(parameter) else (type(parameter), (parameter.__name__,))
 
 
+def _reduce_type_variable(variable: Any) -> Any:
+    """Pickle the `T` of `class Box[T]` with its inferred variance, which cloudpickle leaves out."""
+    if not getattr(variable, "__infer_variance__", False) or _is_installed(variable):
+        return cloudpickle.Pickler.dispatch_table[typing.TypeVar](variable)
+    kind: Any = type(variable)
+    make = functools.partial(kind, bound=variable.__bound__, infer_variance=True)
+    return make, (variable.__name__, *variable.__constraints__)
+
+
 def _is_installed(obj: Any) -> bool:
     module = obj.__module__ or ""
     return not is_own(module) and getattr(sys.modules.get(module), obj.__name__, None) is obj
@@ -196,6 +207,7 @@ def _fill(alias: Any, state: tuple[list[Any], Any]) -> None:
 
 
 _BY_NAME: Final = {
+    "TypeVar": _reduce_type_variable,
     "ParamSpec": _reduce_type_parameter,
     "TypeVarTuple": _reduce_type_parameter,
     "TypeAliasType": _reduce_alias,
