@@ -269,8 +269,13 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     @property
     def has_options(self) -> bool:
-        """Whether the function has other options than `executor`, `num_cpus` and `memory`."""
-        return replace(self._options.values, executor=None, num_cpus=None, memory=None) != DEFAULTS
+        """Whether the function has other options than `executor`, `num_cpus` and `memory`.
+
+        Those that a lookup by name has found do not count.
+        """
+        found = () if self.is_plain else self._options.declared
+        unset = {name: getattr(DEFAULTS, name) for name in ("executor", "num_cpus", "memory", *found)}
+        return replace(self._options.values, **unset) != DEFAULTS
 
     @property
     def call_options(self) -> Options:

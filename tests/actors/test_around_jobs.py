@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 import ray_sched
-from ray_sched.client.options import OF_FUNCTIONS, Options
 from ray_sched.runtime import nesting
 from ray_sched.wire.jobs_pb2 import SetLimit
 from tests.actors.neighbours import HOST
@@ -80,12 +79,22 @@ def test_callers_by_name_and_schedules_get_the_handler_of_the_decorator(
     handler = ray_sched.function(alert, name="alert", retries=2, retry_delay_s=0, on_failure="divide")
     declared = ray_sched.function(divide, name="divide", on_failure=handler)
     declared.of_client(client)
-    by_name = Options.of_function(client.kvs.get_bytes(OF_FUNCTIONS + "divide"))
-    alerted = listed_after(client, client.function("divide").with_options(by_name).enqueue(0))
+    alerted = listed_after(client, client.function("divide").enqueue(0))
     assert (alerted.function, alerted.attempts, alerted.error) == ("alert", 3, "ConnectionError: divide")
     client.schedule("often", declared, "* * * * * *", args=(0,))
     eventually(lambda: len(client.jobs(function="alert")) > 1, "a job of the schedule has failed")
     client.unschedule("often")
+
+
+def test_a_lookup_by_name_has_the_options_of_the_decorator(client: Any) -> None:
+    client.function(lambda x: x + 1, name="guarded", lock="account", retries=2)
+    found = client.function("guarded")
+    assert (found.call_options.lock, found.call_options.retries) == ("account", 2)
+    changed = client.function("guarded", retries=0).call_options
+    assert (changed.lock, changed.retries) == ("account", 0)
+    assert client.dag(lambda x: found(found(x)))(1).result() == 3
+    client.function(lambda x: x + 1, name="guarded")
+    assert client.function("guarded").call_options.lock is None
 
 
 def test_a_handler_that_cannot_work_is_refused_at_once(client: Any) -> None:

@@ -225,14 +225,13 @@ class FunctionMaker(Session):
         if isinstance(function, RemoteFunction) and (batch_size or setup or around):
             function = function.name  # this program does not have its code
         function = with_settings(with_around(function, around), batch_size, batch_wait_s, setup, replicas)
+        if isinstance(function, str):
+            found = self._look_up(function)
+            of_calls = found.changed(changes) if options else found
         check_threads(function, of_calls)
         if executor is not None:
             of_calls = replace(of_calls, executor=executor)
         if isinstance(function, str):
-            check_name("a function", function)
-            # A draining release still has the functions that the next one has removed.
-            if function not in declarations.deployed and function not in self.list(function):
-                raise not_registered(function)
             return RemoteFunction(self, function, consistency, options=of_calls)
         registration = Registration(self, function, name, plain, kind=executor or "")
         if name is not None:
@@ -245,6 +244,16 @@ class FunctionMaker(Session):
         registration = Registration(self, function, None, plain, kind=options.executor or "")
         remote: RemoteFunction[..., Any] = RemoteFunction(self, registration, options=options)
         return remote(*args)
+
+    def _look_up(self, name: str) -> Options:
+        """Return the options of a registered function's decorator. Raises FunctionNotFoundError."""
+        # A draining release still has the functions that the next one has removed.
+        if check_name("a function", name) in declarations.deployed:
+            return DEFAULTS
+        if name not in self.list(name):
+            raise not_registered(name)
+        stored = self._kvs.get_bytes(OF_FUNCTIONS + name) if self.peer.has(Feature.SETTINGS) else None
+        return Options.of_function(stored).of_decorator()
 
     def _for_callers_by_name(self, name: str, options: Options) -> bytes:
         """Return the serialized options of a function with a name. Raises BadMessageError."""
