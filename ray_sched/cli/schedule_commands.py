@@ -8,15 +8,15 @@ from typing import Any, Final
 
 import click
 
+from ray_sched.cli.arguments import json_value_of
 from ray_sched.cli.common import connect_to, host_option, keys_option, print_lines
 from ray_sched.errors import RefusedError
-from ray_sched.serialization.json_bodies import parse_json
 
 
 def _json_of(kind: type, example: str) -> Callable[[object, object, str | None], Any]:
     def parse(context: object, option: object, text: str | None) -> Any:
         try:
-            value = kind() if text is None else parse_json(text)
+            value = kind() if text is None else json_value_of(text)
         except ValueError as error:
             raise click.BadParameter(f"expected JSON, such as '{example}': {error}") from None
         if not isinstance(value, kind):
