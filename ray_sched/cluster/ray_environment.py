@@ -87,6 +87,8 @@ OWN_CLUSTER: Final = {
     _IN_ADVANCE: "0",
     # With a limit, Ray's control store allocates all these requests in advance.
     "RAY_gcs_max_active_rpcs_per_handler": "-1",
+    # By default Ray drops lines from the group's log if they differ from others only in their numbers.
+    "RAY_DEDUP_LOGS": "0",
 }
 """The variables for a process that starts a Ray cluster for a group."""
 

@@ -128,6 +128,7 @@ class _Group:
         self._is_last = is_last
         self._pid = os.getpid()
         self._log = running_groups.log_file(config.host)
+        self._owns_log = not self._log.exists()
         self._supervisor, self._events = supervisor.spawn(config, drain_s=0.0, calls_first_s=CALLS_FIRST_S)
         self._known: dict[str, Any] = {}
         self._lock = threading.Lock()
@@ -172,5 +173,5 @@ class _Group:
             from ray_sched.journal.runtime_folder import remove_files
 
             remove_files(config)
-        if "usable" in self._known:
+        if "usable" in self._known and self._owns_log:
             self._log.unlink(missing_ok=True)

@@ -123,7 +123,7 @@ def state_folder() -> Path:
 
 
 def log_file(host: str) -> Path:
-    """Return the log of the group that was started last on a host."""
+    """Return the log of the groups on a host. Each start appends to it."""
     return _file(host).with_suffix(".log")
 
 

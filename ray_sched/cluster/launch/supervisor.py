@@ -102,7 +102,6 @@ def spawn(
     """
     own_cluster = ray_environment.for_own_cluster(os.environ, config.executors_on_host)
     file = running_groups.log_file(config.host)
-    file.unlink(missing_ok=True)
     reader, writer = os.pipe()
     # The supervisor empties the file when it gets too large, so all processes have to append.
     with open(os.open(file, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o600), "wb") as output:

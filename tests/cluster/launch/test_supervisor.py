@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,6 +11,7 @@ from signal import SIGTERM
 
 import pytest
 
+from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import processes, ray_cluster, running_groups, supervisor
 from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.cluster.launch.supervisor import FORWARDED, STOP_NOW
@@ -59,6 +62,29 @@ def test_a_signal_to_all_processes_counts_once(
         signals._on_signal(number, None)
         now += apart_s
     assert (signals.received, signals.is_urgent, bool(killed)) == (True, STOP_NOW in numbers, kills)
+
+
+def test_a_new_start_appends_to_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path))
+    program = tmp_path / "supervisor"
+    program.write_text("#!/bin/sh\necho started; cat >/dev/null\n")
+    program.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(program))
+    for _ in range(2):
+        process, events = supervisor.spawn(Config(), 0.0)
+        with events:
+            process.communicate()
+    assert running_groups.log_file(Config().host).read_text() == "started\n" * 2
+
+
+def test_ray_passes_on_similar_lines_of_different_processes() -> None:
+    program = """
+from ray._private.ray_logging import stdout_deduplicator as lines
+print(sum(len(batch["lines"]) for n in range(30) for batch in lines.deduplicate(
+    {"lines": [f"charged order {n}"], "pid": n, "ip": "a"})))
+"""
+    env = ray_environment.for_own_cluster({})
+    assert subprocess.check_output([sys.executable, "-c", program], env=env) == b"30\n"
 
 
 def test_a_large_log_is_emptied_and_its_last_part_kept(
