@@ -85,7 +85,7 @@ def _project(modules: Sequence[str], env: dict[str, str], options: dict[str, Any
 
     named = {name: options[name] for name in ("django", "setup", "around")}
     settings = ReleaseSettings(modules=modules, env=env, **named)
-    return project_of(settings, ".", options["include"], options["exclude"])
+    return project_of(settings, ".", options["include"], options["exclude"], options["secrets"])
 
 
 def _list_files(project: Project) -> None:
@@ -209,8 +209,8 @@ _force_option = click.option(
     "--include",
     metavar="PATTERN",
     multiple=True,
-    help="Include matching files even though git ignores them, or they look like secrets or databases. Uses "
-    ".gitignore syntax. Can be repeated.",
+    help="Include matching files even though git ignores them. A secret or a database needs its exact name. "
+    "Uses .gitignore syntax. Can be repeated.",
 )
 @click.option(
     "--exclude",
@@ -298,6 +298,7 @@ def deploy(
     if not modules and not settings["django"]:
         raise click.UsageError("specify a MODULE, such as shop.tasks, or --django SETTINGS")
     variables = _environment(env_file, env)
+    settings["secrets"] = env_file
     if dry_run:
         if settings["requirements"]:
             with _showing_progress():

@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -30,6 +29,7 @@ from ray_sched.cluster.launch.bound_ports import group_ports
 from ray_sched.cluster.launch.running_groups import accepts
 from ray_sched.cluster.ray_environment import HASH_SEED, new_hash_seed, node_has_seed
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
+from ray_sched.code.secret_files import new_group_token
 from ray_sched.config import Config
 from ray_sched.config.cores import idle_core_s, usable_cores
 from ray_sched.core.catalog.releases import check_app
@@ -392,7 +392,7 @@ def _actors(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Cal
     }
     # A temporary token is made here, so that it survives a restart of the actor. See `tokens.group_token`.
     is_temporary = not (config.web.token or config.kvs.path)
-    with_token = config.replace(**{"web.token": secrets.token_urlsafe(24)}) if is_temporary else config
+    with_token = config.replace(**{"web.token": new_group_token()}) if is_temporary else config
     for role, cls in parts.items():
         if not is_left_out.get(role):
             own = dict(options)

@@ -38,6 +38,9 @@ class PathPattern:
             raise ValueError(f"{line!r} is not a valid pattern")
         self._pattern = patterns[0]
         self.is_negated = not self._pattern.include
+        name = re.sub(r"\\.", "", line).rstrip("/ ").rpartition("/")[2]
+        self.has_exact_name = not any(wildcard in name for wildcard in "*?[")
+        """Whether the pattern's last part has no wildcard."""
 
     def matches(self, path: str, is_folder: bool) -> bool:
         if self._needs_folder and not is_folder:

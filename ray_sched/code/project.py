@@ -112,8 +112,8 @@ class Project:
             f"{self.relative(path)} looks like {what}, and every client of the group can read it. To exclude "
             "it, use --exclude."
             if path in self.files
-            else f"{self.relative(path)} is excluded, because it looks like {what}. To send it, use "
-            "--include."
+            else f"{self.relative(path)} is excluded, because it looks like {what}. To send it, pass its "
+            "name to --include."
             for path, what in sorted(self.suspects.items())
         ]
         lines += [
@@ -168,6 +168,7 @@ def project_of(
     folder: str | os.PathLike[str],
     include: Sequence[str] = (),
     exclude: Sequence[str] = (),
+    secrets: Sequence[str | os.PathLike[str]] = (),
 ) -> Project:
     """Return the project in a folder. Raises InvalidArgumentError.
 
@@ -177,9 +178,12 @@ def project_of(
         include: Patterns of files that are sent although git ignores them or they look like secrets, or
             paths outside of the folder.
         exclude: Patterns of files that are not sent.
+        secrets: Paths of files that count as secrets, whatever their names are.
     """
     if isinstance(include, str) or isinstance(exclude, str):
         raise InvalidArgumentError("include and exclude must be lists of patterns, got a string")
+    if isinstance(secrets, (str, os.PathLike)):
+        raise InvalidArgumentError("secrets must be a list of paths, got a single path")
     real = os.path.realpath(folder)
     if not os.path.isdir(real):
         raise InvalidArgumentError(f"the project folder {os.path.abspath(folder)!r} does not exist")
@@ -188,7 +192,8 @@ def project_of(
     exclude = [_as_pattern(each, real) for each in exclude]
     outside = [each for each in include if each.startswith("../")]
     wanted = _patterns("--include", [each for each in include if each not in outside])
-    walk = _Walk(project, wanted, _patterns("--exclude", exclude))
+    declared = {os.path.realpath(os.path.join(real, each)) for each in secrets}
+    walk = _Walk(project, wanted, _patterns("--exclude", exclude), declared)
     walk.add_root(real)
     for each in outside:
         if not os.path.exists(path := os.path.join(real, each)):
@@ -239,19 +244,23 @@ class _Entry(NamedTuple):
     ignored_by: str = ""
     """The pattern that ignores the entry, or a folder above it."""
     is_included: bool = False
-    """Whether `--include` names the entry, or a folder above it."""
+    """Whether `--include` matches the entry, or a folder above it."""
     is_named: bool = False
-    """Whether `--include` names the entry itself."""
+    """Whether `--include` names the entry itself, without a wildcard."""
     is_beside_code: bool = False
 
 
 class _Walk:
     """Adds files to a project, and notes what it leaves out."""
 
-    def __init__(self, project: Project, include: list[PathPattern], exclude: list[PathPattern]) -> None:
+    def __init__(
+        self, project: Project, include: list[PathPattern], exclude: list[PathPattern], secrets: set[str]
+    ) -> None:
         self._project = project
         self._include = include
         self._exclude = exclude
+        self._secrets = secrets
+        self._tokens = secret_files.known_tokens()
         self.used_patterns: set[PathPattern] = set()
         """The patterns that have matched an entry."""
         self._links: deque[_Entry] = deque()
@@ -335,12 +344,14 @@ class _Walk:
     def _add_unless_secret(self, entry: _Entry) -> None:
         project, path = self._project, entry.path
         head = secret_files.head_of(path)
+        token = secret_files.token_in(head, self._tokens)
         if not _is_code(path) and (
-            secret := secret_files.own_secret(path, head, is_included=entry.is_included)
+            secret := token or secret_files.own_secret(path, head, is_included=entry.is_included)
         ):
             project.left_out[path] = project.secrets[path] = secret
             return
-        if suspicion := secret_files.looks_like(path, head) or secret_files.looks_like(entry.alias, head):
+        guesses = (secret_files.looks_like(each, head, self._secrets) for each in (path, entry.alias))
+        if suspicion := "a secret" if token else next(filter(None, guesses), ""):
             project.suspects[path] = suspicion
             is_tracked_data = suspicion == secret_files.DATABASE and entry.alias in entry.rules.tracked
             if not (entry.is_named or is_tracked_data or _is_code(path) or _is_code(entry.alias)):
@@ -369,6 +380,8 @@ class _Walk:
         taken, left_out = len(project.files) + len(project.links), len(project.left_out)
         for entry in entries:
             entry = entry._replace(is_beside_code=has_code)  # noqa: PLW2901
+            if secret_files.database_of(entry.path) in project.files:  # its log has committed rows
+                entry = entry._replace(is_included=True, is_named=True)  # noqa: PLW2901
             if reason := self._why_not(entry):
                 project.left_out[entry.path] = reason
                 self._add_tracked(entry)
@@ -387,8 +400,10 @@ class _Walk:
         ignored_by = folder.ignored_by or rules.reason(alias, is_folder)
         if alias in rules.tracked and (not is_folder or os.path.islink(path)):
             ignored_by = ""
-        is_named = bool(self._match(self._include, alias, is_folder))
-        return _Entry(path, alias, rules, ignored_by, is_named or folder.is_included, is_named)
+        is_matched = bool(self._match(self._include, alias, is_folder))
+        exact = [each for each in self._include if each.has_exact_name]
+        is_named = is_matched and bool(self._match(exact, alias, is_folder))
+        return _Entry(path, alias, rules, ignored_by, is_matched or folder.is_included, is_named)
 
     def _match(self, patterns: list[PathPattern], alias: str, is_folder: bool) -> str:
         """Return the `--include` or `--exclude` option whose pattern matches an entry; "" if none does."""

@@ -7,11 +7,15 @@ guess, so `--include` overrides it. Code is always sent, because the app would n
 from __future__ import annotations
 
 import codecs
+import contextlib
 import fnmatch
 import os
 import re
+import secrets
+from collections.abc import Collection, Mapping
 from typing import Final
 
+from ray_sched.kvs.sqlite_connections import SUFFIXES
 from ray_sched.wire.curve import GROUP
 
 HEAD_BYTES: Final = 1 << 16
@@ -19,6 +23,10 @@ HEAD_BYTES: Final = 1 << 16
 
 _SECRET_KEY: Final = re.compile(rb'secret-key\s*=\s*"[^"\n]{40}"')
 _HEX_TOKEN: Final = re.compile(rb"\s*[0-9a-f]{64}\s*")
+_GROUP_PREFIX: Final = "rs_group_"
+_GROUP_TOKEN: Final = re.compile(_GROUP_PREFIX.encode() + rb"[0-9a-f]{64}")
+_MIN_TOKEN_BYTES: Final = 16
+"""A shorter token, such as `secret`, would be found in harmless text."""
 _CALL_TOKEN: Final = re.compile(rb"rs\.[A-Za-z0-9][\w-]{0,62}\.[\w-]{43}(?![\w-])")
 _TOKEN_VARIABLE: Final = re.compile(rb"""(RAY_SCHED_WEB_TOKEN|RAY_AUTH_TOKEN)["']?[ \t]*[=:][ \t]*["']?\w""")
 """A variable with a value. `NAME=$OTHER` has none."""
@@ -39,7 +47,35 @@ _SECRET_NAMES: Final = (
 )  # fmt: skip
 _DATABASE_NAMES: Final = ("*.db", "*.sqlite", "*.sqlite3", "*.duckdb", "*.rdb", "*.dump", "*.sql.gz")
 _SAMPLES: Final = (".example", ".sample", ".template")
+_BACKUP_MARKS: Final = re.compile(r"^#|(\.~\d+~|[~#]|\.(bak|backup|old|orig|save|tmp|sw[a-p]))+$")
+"""What editors and people add to the name of a copy."""
 DATABASE: Final = "a database"
+
+
+def new_group_token() -> str:
+    """Return a random token for a group. Its prefix identifies it in any file, on any machine."""
+    return _GROUP_PREFIX + secrets.token_hex(32)
+
+
+def known_tokens() -> dict[bytes, str]:
+    """Return this user's tokens that have no prefix, each with its description."""
+    tokens = {
+        os.fsencode(os.environ.get("RAY_SCHED_WEB_TOKEN", "")): "the token of a group",
+        os.fsencode(os.environ.get("RAY_AUTH_TOKEN", "")): "Ray's token",
+    }
+    with contextlib.suppress(OSError):
+        file = os.environ.get("RAY_AUTH_TOKEN_PATH") or os.path.expanduser("~/.ray/auth_token")
+        tokens[head_of(file).strip()] = "Ray's token"
+    return {token: what for token, what in tokens.items() if len(token) >= _MIN_TOKEN_BYTES}
+
+
+def token_in(head: bytes, known: Mapping[bytes, str]) -> str:
+    """Return which of our tokens a text contains; "" if none. `known` is the result of `known_tokens`."""
+    if _CALL_TOKEN.search(head):
+        return "a call token"
+    if _GROUP_TOKEN.search(head) or _TOKEN_VARIABLE.search(head):
+        return "the token of a group"
+    return next((what for token, what in known.items() if token in head), "")
 
 
 def head_of(path: str) -> bytes:
@@ -52,7 +88,7 @@ def head_of(path: str) -> bytes:
 
 
 def own_secret(path: str, head: bytes, *, is_included: bool) -> str:
-    """Return which of our secrets a file has; "" if it has none. `head` is the start of its content.
+    """Return which of our files with a secret this is; "" if none. `head` is the start of its content.
 
     With `--include`, an app gets ZeroMQ keys of its own. Ours are always beside the group's public key.
     """
@@ -63,9 +99,7 @@ def own_secret(path: str, head: bytes, *, is_included: bool) -> str:
         return "Ray's token"
     if name.endswith("-token") and os.path.exists(path.removesuffix("-token")) and _HEX_TOKEN.fullmatch(head):
         return "the token of a group"
-    if _CALL_TOKEN.search(head):
-        return "a call token"
-    if _TOKEN_VARIABLE.search(head) or (name.endswith((".yaml", ".yml", ".json")) and _sets_web_token(head)):
+    if name.endswith((".yaml", ".yml", ".json")) and _sets_web_token(head):
         return "the token of a group"
     return ""
 
@@ -86,16 +120,45 @@ def _sets_web_token(content: bytes) -> bool:
     return bool(settings.get("web.token") or (isinstance(web, dict) and web.get("token")))
 
 
-def looks_like(path: str, head: bytes) -> str:
-    """Return "a secret" or "a database" for a file that may be one; else ""."""
-    name = os.path.basename(path).lower()
+def looks_like(path: str, head: bytes, declared: Collection[str]) -> str:
+    """Return "a secret" or "a database" for a file that may be one, or a backup of one; else "".
 
-    def has_name(patterns: tuple[str, ...]) -> bool:
-        return not name.endswith(_SAMPLES) and any(fnmatch.fnmatchcase(name, each) for each in patterns)
-
+    `declared` has the paths of the files that the user has called secret.
+    """
     if not head:
         return ""
-    if head.startswith(b"SQLite format 3\0") or has_name(_DATABASE_NAMES):
+    originals = _originals_of(path)
+    if database_of(path) or any(_is_database(each, head) for each in originals):
         return DATABASE
-    has_secret = any(each.search(head) for each in (_PRIVATE_KEY, _SECRET_KEY, _CALL_TOKEN, _TOKEN_VARIABLE))
-    return "a secret" if has_secret or has_name(_SECRET_NAMES) else ""
+    has_key = _PRIVATE_KEY.search(head) or _SECRET_KEY.search(head)
+    has_name = any(each in declared or _has_name(each, _SECRET_NAMES) for each in originals)
+    return "a secret" if has_key or has_name else ""
+
+
+def database_of(path: str) -> str:
+    """Return the database to which a log or a journal belongs; "" for other files."""
+    for suffix in (*SUFFIXES, ".wal"):  # the last is DuckDB's
+        if path.endswith(suffix):
+            main, head = path.removesuffix(suffix), b""
+            with contextlib.suppress(OSError):
+                head = head_of(main) if os.path.isfile(main) else b""
+            return main if _is_database(main, head) else ""
+    return ""
+
+
+def _is_database(path: str, head: bytes) -> bool:
+    return head.startswith(b"SQLite format 3\0") or _has_name(path, _DATABASE_NAMES)
+
+
+def _has_name(path: str, patterns: tuple[str, ...]) -> bool:
+    name = os.path.basename(path).lower()
+    return not name.endswith(_SAMPLES) and any(fnmatch.fnmatchcase(name, each) for each in patterns)
+
+
+def _originals_of(path: str) -> set[str]:
+    """Return a path, and those of which it may be a backup. Vim also puts a dot before the name."""
+    folder, name = os.path.split(path)
+    original = _BACKUP_MARKS.sub("", name)
+    if original == name:
+        return {path}
+    return {os.path.join(folder, each) for each in (name, original, original.removeprefix("."))}

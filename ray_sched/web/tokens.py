@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from ray_sched.cluster.launch.ray_cluster import first_value
+from ray_sched.code.secret_files import new_group_token
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.core.catalog.releases import SERVING, ReleaseTable, table_key
@@ -118,7 +119,7 @@ def revoke_token(kvs: KvsClient, name: str) -> None:
 
 def group_token(config: Config) -> str:
     """Return the group's own token. A persistent group keeps it beside its store. Raises ConfigError."""
-    return config.web.token or first_value(Path(f"{config.kvs.path}-token"), secrets.token_hex(32))
+    return config.web.token or first_value(Path(f"{config.kvs.path}-token"), new_group_token())
 
 
 class CallTokens:

@@ -19,8 +19,10 @@ from ray_sched.cli import key_files
 from ray_sched.cli.apps import deploy
 from ray_sched.code import release_files
 from ray_sched.code.project import MAX_BYTES
+from ray_sched.config import Config
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.store_file import APPLICATION_ID
+from ray_sched.web.tokens import group_token
 from tests.code.projects import git, names, needs_git, reasons, scanned, write
 
 
@@ -90,8 +92,61 @@ def test_a_secret_is_sent_only_if_include_names_the_file(tmp_path: Path) -> None
     git(folder, "init")
     git(folder, "add", ".")
     assert names(scanned(folder)) == names(scanned(folder, include=["tls", "../lib"])) == {"cities.db"}
-    named = scanned(folder, include=["*.pem", ".env", "../tls.pem"])
+    named = scanned(folder, include=["*/server.pem", ".env", "../tls.pem"])
     assert names(named) == {"cities.db", "tls/server.pem", "../variables", "../tls.pem"}
+
+
+@pytest.mark.parametrize("form", ["{}\n", "open http://127.0.0.1:8266/?token={}", "Authorization: Bearer {}"])
+def test_a_token_is_found_in_any_text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, form: str) -> None:
+    tokens = {
+        "generated": group_token(Config().replace(**{"kvs.path": str(tmp_path / "kvs.db")})),
+        "chosen": "a-token-of-my-own-choice",
+        "ray": "0123456789abcdef" * 4,
+    }
+    write(tmp_path, [".ray/auth_token"], tokens["ray"] + "\n")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("RAY_AUTH_TOKEN_PATH", raising=False)
+    monkeypatch.setenv("RAY_SCHED_WEB_TOKEN", tokens["chosen"])
+    for name, token in tokens.items():
+        write(tmp_path / "project", [name, f"{name}.py"], f"# {form.format(token)}")
+    write(tmp_path / "project", ["checksum"], form.format("f" * 64))
+    project = scanned(tmp_path / "project", include=[*tokens])
+    assert names(project) == {"checksum", "generated.py", "chosen.py", "ray.py"}
+    assert len(project.warnings()) == 6
+
+
+@pytest.mark.parametrize("pattern", ["*", "static/*", "static/**", "**/.*", "*.json", "static/.en[uv]"])
+def test_a_wildcard_does_not_name_a_secret(tmp_path: Path, pattern: str) -> None:
+    write(tmp_path, [".env", "static/.env", "static/credentials.json", "static/a.db"], "a = 1")
+    assert names(scanned(tmp_path, include=[pattern])) == set()
+    assert names(scanned(tmp_path, include=["static/.env", pattern])) == {"static/.env"}
+
+
+@pytest.mark.parametrize("ignored", ["", "db.sqlite3", "db.sqlite3*"])
+def test_the_logs_of_a_database_are_sent_only_with_it(tmp_path: Path, ignored: str) -> None:
+    files = {f"db.sqlite3{suffix}" for suffix in ("", "-wal", "-shm", "-journal")}
+    write(tmp_path, [*files, "orders-wal", "removed.db-wal", "a.duckdb.wal", "travel-journal"], "rows")
+    write(tmp_path, ["orders"], "SQLite format 3\0")
+    write(tmp_path, [".gitignore"], ignored)
+    others = {".gitignore", "travel-journal"}
+    assert names(scanned(tmp_path)) == others
+    assert names(scanned(tmp_path, include=["db.sqlite3"])) == others | files
+
+
+def test_env_files_and_backups_of_secrets_are_left_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secrets = ["prod.vars", "prod.vars~", ".prod.vars.swp", ".env~", "#.env#", "secrets.yml.bak", "a.key.~1~"]
+    write(tmp_path, [*secrets, "other.vars", "notes.txt~"], "A=1")
+    (tmp_path / "current").symlink_to("prod.vars")
+    monkeypatch.chdir(tmp_path)
+
+    def left_out(*options: str) -> set[str]:
+        output = CliRunner().invoke(deploy, ["shop", "--dry-run", "--env-file", "current", *options]).output
+        return {*re.findall(r"(\S+) is excluded, because it looks like a secret", output)}
+
+    assert left_out() == {*secrets}
+    assert left_out("--include", "prod.vars") == {*secrets[1:]}
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -108,6 +108,7 @@ class Deployments(Jobs):
         folder: str | os.PathLike[str] = ".",
         include: Sequence[str] = (),
         exclude: Sequence[str] = (),
+        secrets: Sequence[str | os.PathLike[str]] = (),
         timeout_s: float = 600.0,
         draft: bool = False,
         force: bool = False,
@@ -136,6 +137,7 @@ class Deployments(Jobs):
             folder: The project folder. The release contains [its files](apps.md#release-contents).
             include: Patterns of files to include even though git ignores them.
             exclude: Patterns of files to exclude.
+            secrets: Paths of more [secret files](security.md#secrets-in-releases), as with `--env-file`.
             timeout_s: The timeout for an executor to become ready, in seconds.
             draft: Mark the release as a draft, which the app's next draft replaces, as with `deploy --watch`.
             force: Go live even if the release removes a function that has waiting jobs. These jobs fail.
@@ -177,7 +179,7 @@ class Deployments(Jobs):
         name = releases.default_app(modules, django) if app is None else app
         releases.check_app(name)
         return self._deploy_project(
-            name, settings, project_of(settings, folder, include, exclude), force=force
+            name, settings, project_of(settings, folder, include, exclude, secrets), force=force
         )
 
     def rollback(self, app: str, to: int | None = None, *, force: bool = False) -> Release:
