@@ -482,12 +482,13 @@ class IngressLoop:
         """Refuse a client that does not compare protocols.
 
         It accepts no refusal of this request, but fails at a store address that it cannot parse, and quotes
-        that. The description leads its commands to a request that can be refused with the reason.
+        that. The description leads its commands to a request that can be refused with the reason. It names no
+        primary, or a connected client would wait for that one's return for ever.
         """
         socket, envelope, _ = peer
         reason, address = mismatch("the group", "the client", UNNUMBERED), self._config.address
         self.counts.warn("A client was refused", reason)
-        member = Membership(address, primary=address, group=self._config.group_name)
+        member = Membership(address, group=self._config.group_name)
         about = f"{self._versions} {message_types.ANNA} {member}"
         self.reply((socket, envelope, True), Reply(f"ray_sched: {reason}".encode(), about))
 

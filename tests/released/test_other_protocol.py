@@ -55,6 +55,15 @@ def test_a_client_is_told_to_upgrade(old, arguments):
     assert done.returncode and ADVICE in done.stderr and "upgrade the client" in done.stderr
 
 
+def test_a_connected_client_does_not_wait_for_another_primary(old):
+    program = (
+        "from ray_sched.cli.reading import open_connection; "
+        f"assert not open_connection('{HOST}', '', None, {WAIT_S}, spreads=False)[1].member_address"
+    )
+    done = old("-c", program)
+    assert done.returncode == 0, done.stderr
+
+
 def test_a_member_is_told_to_upgrade(old):
     done = old(*command("up", "--detach", "--private", "--host", OLD_HOST, "--join", HOST))
     assert done.returncode and "upgrade the client" in done.stderr
