@@ -414,12 +414,28 @@ class _Walker(Pickler):
 
 
 def objects_in(value: Any) -> list[Any]:
-    """Return the objects that a value's pickle would contain, except constants."""
+    """Return the objects that a value's pickle would contain, also in its closures, except constants."""
     if type(value) in CONSTANTS:
         return []
-    walker = _Walker([])
+    walker, seen = _Walker(left := list[Any]()), set[int]()
     walker.walk(value)
+    while left:
+        if id(code := left.pop()) not in seen and is_code(code):
+            seen.add(id(code))
+            walker.walk(_held_by(code))
     return [each for _, each in walker.memo.copy().values() if type(each) not in CONSTANTS]
+
+
+def _held_by(code: Any) -> list[Any]:
+    """Return what is pickled with a function or class that cannot be imported by its name."""
+    if issubclass(type(code), ModuleType) or is_imported(code) or pickling.home_of(code):
+        return []
+    if issubclass(type(code), type):
+        members = members_of(code).items()
+        return [*code.__bases__, *[each for name, each in members if is_code(each) or not is_special(name)]]
+    if type(code) is FunctionType:
+        return [each for name, each in parts_of(code).items() if is_code(each) or not is_special(name)]
+    return [code.function if issubclass(type(code), HasFunction) else code.__wrapped__]
 
 
 class _Nowhere:

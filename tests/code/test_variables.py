@@ -35,6 +35,18 @@ def late():
     return scale, other.offset
 """,
     "holders.py": "first = [[]]\nsecond, third = [*first], [*first]",
+    "closures.py": """
+import functools
+shared = []
+def closure(held): return lambda: held
+def local_class(given):
+    class Local:
+        held = given
+        def __call__(self): return self.held
+    return Local
+in_cell, in_default, in_cached = closure(shared), lambda held=shared: held, functools.cache(closure(shared))
+in_class = local_class(shared)()
+""",
     "loading.py": "import functools\n@functools.cache\ndef load(): return open('data.txt').read()",
     "views.py": "from framework.conf import settings\ndef secret(): return settings.secret",
 }
@@ -75,6 +87,20 @@ one, other = lambda: holders.first[0] is holders.second[0], lambda: holders.firs
 for change in "pass", "holders.second[0] = []", "holders.first = [[]]", "holders.third = holders.first":
     exec(change)
     same(one), same(other), same(lambda: (one(), other())), same(one)
+""",
+    "an object that a variable and a closure contain, until the variable gets an equal one": """
+import closures
+def shares():
+    holders = closures.in_cell, closures.in_default, closures.in_cached, closures.in_class
+    return [each() is closures.shared for each in holders]
+same(shares)
+closures.shared = []
+same(shares)
+""",
+    "an attribute of a local class that a module's variable has": """
+import closures
+for type(closures.in_class).held in 1, 2:
+    same(lambda: closures.in_class())
 """,
     "a cached function": """
 for settings.scale in (10, 20):
