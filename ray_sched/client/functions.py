@@ -247,6 +247,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         self._name = name
         self._body = b""
         self._result_code = name.result_code if isinstance(name, Registration) else set[Any]()
+        self._has_versions = isinstance(name, Registration) and name.is_private
         self._consistency = consistency
         self._options = options
         self._register = name.register if isinstance(name, Registration) else register
@@ -505,7 +506,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             name,
             args,
             keywords,
-            options=self._for_call(self._options),
+            options=DEFAULTS if self._options is DEFAULTS else self._for_call(self._options),
             response_key=response_key,
             consistency=consistency or self._consistency,
             timeout_s=client.timeout_or_default(timeout_s),
@@ -513,7 +514,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             items=items,
             function=body,
             in_position=in_position,
-            target_for=self._target_for if self._of_map or _is_private(self._name) else None,
+            target_for=self._target_for if self._has_versions else None,
         )
         if self._result_code:
             future.code = future.code.union(self._result_code)
@@ -539,6 +540,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         fixed._body, fixed._register, fixed._result_code = body, self._register, self._result_code
         if self._name.is_private:
             fixed._of_map = MapVersions(self._name, first, may_send_body=is_brief)
+            fixed._has_versions = True
         return fixed
 
     def block_maker(self, chunk_size: int) -> BlockMaker | None:
@@ -574,10 +576,6 @@ class RemoteFunctionOf(RemoteFunction[P, R], Generic[P, R, T]):
     """For type checkers: a remote function whose Python function returns a coroutine or an iterator, `T`."""
 
     function: Callable[P, T]  # type: ignore[assignment]
-
-
-def _is_private(name: str | Registration) -> bool:
-    return type(name) is Registration and name.is_private
 
 
 def _remote_function(

@@ -15,7 +15,7 @@ import json
 import pickle
 import pickletools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final
 
@@ -199,7 +199,7 @@ def from_stored_parts(parts: Sequence[memoryview]) -> Any:
     if head and size <= len(rest):
         body, others = rest[:size], parse(cb.Value, bytes(rest[size:]))
         if others == cb.Value():
-            return _unpickle(body)
+            return _unpickle(body, _load_in_place)
         if others == cb.Value(type=cb.NUMPY):
             return read_array(body)
     return loads(b"".join(parts))
@@ -449,11 +449,9 @@ def loads_stored(body: bytes) -> Any:
     return unpickling.load(value.named) if value.named and not value.body else from_value(value)
 
 
-def _unpickle(body: bytes | memoryview) -> Any:
+def _unpickle(body: bytes | memoryview, load: Callable[[Any], Any] = unpickling.load) -> Any:
     try:
-        if isinstance(body, memoryview) and not body.readonly and stored_form.has_buffers(body):
-            return stored_form.load(body)
-        return unpickling.load(body)
+        return load(body)
     except Exception as error:
         body = bytes(body)
         # Cloudburst programs send bytes as they are. Only a real pickle has this start and this end.
@@ -462,6 +460,11 @@ def _unpickle(body: bytes | memoryview) -> Any:
         if isinstance(error, (pickle.UnpicklingError, EOFError)) and not _runs_code(body):
             return body
         raise _not_loaded(error) from error
+
+
+def _load_in_place(body: memoryview) -> Any:
+    has_buffers = not body.readonly and stored_form.has_buffers(body)
+    return stored_form.load(body) if has_buffers else unpickling.load(body)
 
 
 def _runs_code(body: bytes) -> bool:

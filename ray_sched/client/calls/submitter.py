@@ -99,7 +99,7 @@ class Submitter:
             call.change_header(traceparent=spans.of_call(future.what, future, _error_of))
         if self._client.shows_prints:
             call.context = copy_context()
-        if nesting.home is not None or nesting.local_hosts:
+        if (nesting.home is not None or nesting.local_hosts) and nesting.current():
             self._add_outer_locks(call)
         self._table.unfinished[future] = call  # before the send, because the result may come at once
         if not self._shutdown.is_planned:

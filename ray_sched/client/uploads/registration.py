@@ -86,8 +86,9 @@ class Snapshot:
             self.captured.count_checks(_large_checks, self._large)
             if not self._contents.is_same():
                 return False
-        is_same = (self._is_checked or self.captured.is_same()) and self.changes.is_same()
-        return is_same and self._program == self._version()
+        if self.changes.counts and not self.changes.is_same():
+            return False
+        return (self._is_checked or self.captured.is_same()) and self._program == self._version()
 
     def missing(self, code: ReachedCode) -> ReachedCode:
         """Return the code that the function's pickle lacks."""

@@ -64,8 +64,11 @@ def in_short(
     """
     preview, levels = (_OF_JOBS, 3) if is_for_job else (_OF_CALLS, 1)
     secrets = _secret_labels(function)
-    is_single = len(arguments) == 1 and not keywords and not secrets
-    if is_single and (text := _scalar(arguments[0], preview.whole_text)):
+    if (
+        len(arguments) == 1
+        and not (keywords or secrets)
+        and (text := _scalar(arguments[0], preview.whole_text))
+    ):
         return text
     positional = islice(chain(secrets, repeat("")), len(arguments) - len(keywords))
     labels = chain(positional, map(_label, keywords))
