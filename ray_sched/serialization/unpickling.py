@@ -61,6 +61,8 @@ class Version:
     """Grows whenever a value loads with one of the definitions."""
     is_spent: bool = False
     """Whether a call has taken the `arguments`, so that the next one needs a new load."""
+    after_overlap: Callable[[float], None] | None = None
+    """Warns if overlapping calls have left a state that spans modules and script: see `check_overlap`."""
 
     def add_code(self, code: CodeType, namespace: dict[str, Any]) -> None:
         self.namespaces[code] = namespace

@@ -7,6 +7,7 @@ of an earlier epoch are loaded again, because their scripts may rely on its stat
 
 Versions of a script share the modules, but each has its own script variables. So a function also begins a new
 epoch if calls have left a state that spans both: a module's flag may say that the script's table is loaded.
+Calls that overlap cannot get epochs of their own. If they leave such a state, the program gets a warning.
 
 A variable keeps the object that the import has made if the program's value is equal to it. So sentinels keep
 their identity, and so do objects that other objects refer to. Afterwards, the definitions that have come with
@@ -15,9 +16,12 @@ checksums are verified (see `code/changed_code.py`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 from operator import attrgetter
 from types import CodeType, FunctionType
@@ -69,6 +73,8 @@ class SentVariables:
         self.version = unpickling.Version()
         self.script_checksums: dict[str, bytes] = {}
         """What each of `in_script` had in the `version` before any call."""
+        self.latest_since = -math.inf
+        """When it last became `_Epoch.latest`, on the monotonic clock."""
         holders: dict[str, list[str]] = {}
         for name, value in sent.items():
             is_note = name.endswith(marks.OF_SCRIPT) or name.startswith(marks.IN_SCRIPT)
@@ -106,6 +112,8 @@ class _Epoch:
     """For variables of the script: the last function that has changed its copy, and the modules, too."""
     latest: SentVariables | None = None
     """The function that has run last."""
+    functions: WeakSet[SentVariables] = field(default_factory=WeakSet)
+    """Those with variables of the script. The set is emptied by a warning about them."""
 
 
 @dataclass(eq=False)
@@ -162,7 +170,7 @@ class ModuleVariables:
         if epoch.latest is not variables:
             if self._has_state_of_script(variables):
                 return False
-            epoch.latest = variables
+            epoch.latest, variables.latest_since = variables, time.monotonic()
         return True
 
     def set(self, variables: SentVariables, before_change: Callable[[], None]) -> None:
@@ -197,7 +205,10 @@ class ModuleVariables:
         if not self.is_fixed:
             epoch.initial |= {name: _checksum_at(name) for name in variables.stamps.keys() - epoch.initial}
             variables.script_checksums = _checksums_in(version, variables.in_script)
-        variables.version = version
+        if variables.script_checksums:
+            epoch.functions.add(variables)
+            version.after_overlap = partial(self._after_overlap, variables)
+        variables.version, variables.latest_since = version, time.monotonic()
         variables.epoch, epoch.latest = epoch, variables
 
     def add_to_latest(self, sent: Mapping[str, bytes], before_change: Callable[[], None]) -> None:
@@ -236,19 +247,47 @@ class ModuleVariables:
 
     def _lacks_changes_in_script(self, variables: SentVariables) -> bool:
         """Return whether calls have changed a function's modules, and another version's script."""
-        latest, changed_by = self._epoch.latest, self._epoch.changed_by
-        if latest is not None and latest.in_script and self._have_changed(latest):
-            names = [name for name in latest.script_checksums if changed_by.get(name) is not latest]
-            for name, checksum in _checksums_in(latest.version, names).items():
-                if checksum != latest.script_checksums[name]:
-                    changed_by[name] = latest
+        changed_by = self._epoch.changed_by
+        if self._epoch.latest is not None:
+            self._note_changes(self._epoch.latest)
         is_outdated = any(changed_by.get(name, variables) is not variables for name in variables.in_script)
-        return is_outdated and self._have_changed(variables)
+        return is_outdated and self._have_changed(variables.stamps)
 
-    def _have_changed(self, variables: SentVariables) -> bool:
-        """Return whether calls have changed any of a function's variables in this epoch."""
+    def _note_changes(self, variables: SentVariables) -> None:
+        """Add a function to `_Epoch.changed_by`."""
+        changed_by = self._epoch.changed_by
+        if variables.in_script and self._have_changed(variables.stamps):
+            names = [name for name in variables.script_checksums if changed_by.get(name) is not variables]
+            for name, checksum in _checksums_in(variables.version, names).items():
+                if checksum != variables.script_checksums[name]:
+                    changed_by[name] = variables
+
+    def _after_overlap(self, own: SentVariables, since: float) -> None:
+        """Warn if a call, or one that has started beside it, may have missed a change in the script."""
+        epoch = self._epoch
+        if own.epoch is not epoch or epoch.latest is None or epoch.latest.latest_since <= since:
+            return
+        self._note_changes(own)
+        for other in [each for each in epoch.functions if each is not own and each.latest_since > since]:
+            names = sorted(own.script_checksums.keys() & other.script_checksums.keys())
+            if not names or not self._have_changed(own.stamps.keys() & other.stamps.keys()):
+                continue
+            here, there = _checksums_in(own.version, names), _checksums_in(other.version, names)
+            for name in names:
+                before = own.script_checksums[name], other.script_checksums[name]
+                if here[name] != there[name] and (here[name], there[name]) != before:
+                    epoch.functions.clear()
+                    program_warnings.warn(
+                        f"calls that overlap in a process have changed the script's {name!r}, of which each "
+                        "function and version has its own copy, and variables of a module, which they share: "
+                        f"if these depend on each other, move {name!r} into the module"
+                    )
+                    return
+
+    def _have_changed(self, names: Iterable[str]) -> bool:
+        """Return whether calls have changed any of these variables in this epoch."""
         initial = self._epoch.initial
-        for name in variables.stamps.keys() & initial.keys():
+        for name in initial.keys() & names:
             if initial[name] is None or initial[name] != _checksum_at(name):
                 initial[name] = None
                 return True

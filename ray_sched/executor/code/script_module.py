@@ -66,6 +66,12 @@ def _may_differ(version: Version, name: str, value: Any) -> bool:
     return False
 
 
+def check_overlap(version: Version | None, since: float) -> None:
+    """Call this for a call beside which others may have started since a time of the monotonic clock."""
+    if version is not None and version.after_overlap is not None:
+        version.after_overlap(since)
+
+
 def may_have_code(result: Any) -> bool:
     """Return False for a constant, and for a dictionary of constants, as the steps of a DAG return it."""
     parts = (*result, *result.values()) if type(result) is dict else (result,)

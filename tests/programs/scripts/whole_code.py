@@ -207,6 +207,27 @@ for factor in 1, 2, 1:
     assert {*client.map(lambda _: factor * plugins.fill_once(rates), ITEMS)} == {3 * factor}  # noqa: B023
     assert {*client.map(lambda _: -plugins.fill_once(rates), ITEMS)} == {-3}
 
+
+# %% versions that overlap share that flag, so they give a warning
+def fill_later():
+    time.sleep(1)
+    return factor * plugins.fill_once(rates)
+
+
+def right_or_warned(submit, factors):
+    global factor
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        futures = []
+        for factor in factors:  # noqa: B007
+            futures.append(submit())
+        results = [each.exception() or each.result() for each in futures]
+    is_warned = any("move 'rates' into the module" in str(each.message) for each in caught)
+    assert is_warned or results == [3 * each for each in factors], results
+
+
+right_or_warned(client.function(fill_later, threads=8), range(6))
+
 # %% the check for changes never stops
 stock = dict.fromkeys(range(5000), 0)
 in_stock = client.function(lambda: stock[0])
