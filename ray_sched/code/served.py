@@ -89,7 +89,7 @@ class Served:
         run = self._run
         if run.is_done or self.setup is None:
             return
-        with _started.setdefault(run, threading.RLock()):
+        with _started.setdefault(run, threading.RLock()), nesting.setting_up():
             if self.is_set_up:  # by another thread
                 return
             if run.failure is not None and time.monotonic() < run.failure[0]:

@@ -33,7 +33,7 @@ from ray_sched.executor.process.exit_hooks import ExitHooks
 from ray_sched.executor.run.argument_reader import ArgumentReader
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
-from ray_sched.executor.run.call_stack import CallStack
+from ray_sched.executor.run.call_stack import CallStack, RunningFunction
 from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.event_loop import EventLoop, loop_of_local_groups
 from ray_sched.executor.run.missing_keys import MissingKeys
@@ -196,6 +196,11 @@ class Components(ExecutorBase):
         """Add an event, and wake the thread that waits for messages. Any thread may call this."""
         self.events.add(event)
         self.receiver.wake()
+
+    def undo_changes(self, starting: RunningFunction) -> None:
+        """Undo what earlier calls have changed in the process, unless a call that works may rely on it."""
+        if not self.occupancy.has_working_call(besides=starting):
+            self.settings.undo_changes()
 
     def share_thread_settings(self) -> None:
         """Give the other threads the settings that a `setup` has just made in this one."""

@@ -127,6 +127,8 @@ class _ThreadState(threading.local):
 _thread = _ThreadState()
 _running: list[Caller] = []
 """The functions of all threads, the latest last. Threads that a function starts use the last one."""
+setups: list[None] = []
+"""Has an item for each `setup` that runs now, in any thread."""
 
 
 def set_thread_home(of_executor: Home | None) -> None:
@@ -190,6 +192,16 @@ def importing() -> Iterator[None]:
         yield
     finally:
         _thread.imports = False
+
+
+@contextmanager
+def setting_up() -> Iterator[None]:
+    """Mark a `setup`. Its changes to the environment and the working directory outlast the call."""
+    setups.append(None)
+    try:
+        yield
+    finally:
+        setups.pop()
 
 
 def is_importing() -> bool:

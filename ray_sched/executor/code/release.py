@@ -1,7 +1,7 @@
 """The release of an app, in an executor that runs nothing else.
 
 The process gets the release's files and variables once, and keeps them. It calls the release's `setup`,
-imports its modules, and runs the `setup` of each function. No program sends it variables, and nothing is
+imports its modules, and runs the `setup` of each function. No program sends it variables, and no module is
 reset between calls.
 """
 
@@ -38,7 +38,7 @@ from ray_sched.core.catalog.releases import (
 )
 from ray_sched.errors import DeployError
 from ray_sched.executor.code.django_tasks import declare_tasks, describe_project, set_up_django, task_modules
-from ray_sched.executor.code.program_modules import LoadedPrograms
+from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.runtime import nesting
@@ -90,7 +90,7 @@ class LoadedRelease:
     def load(
         self,
         kvs: KvsClient,
-        programs: LoadedPrograms,
+        settings: CallSettings,
         unlocked: AbstractContextManager[object],
     ) -> bool:
         """Load the release into this process. Return whether it is ready for calls."""
@@ -99,6 +99,7 @@ class LoadedRelease:
         try:
             table = ReleaseTable(kvs.get_bytes(self._table_key))
             release = self._enter(table, kvs, unlocked)
+            settings.follow_variables()  # BLAS may have been loaded before the release's variables were set
             with unlocked:
                 declared = self._import(_of_other_apps(table, release))
                 _set_up([each.function for each in declared.values()])

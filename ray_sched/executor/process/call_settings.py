@@ -1,10 +1,11 @@
 """The one owner of what a call finds in its process and its thread, such as `os.environ`.
 
-There are three layers. Each is removed before the one below it changes, so none is saved as part of another.
+There are four layers. Each is removed before the one below it changes, so none is saved as part of another.
 
 | layer | content | changes |
 | --- | --- | --- |
 | the program | `process_settings.py` | when the executor runs a function of another program |
+| a call's changes | `call_changes.py` | when a call starts or continues, and no other one works |
 | the cores | thread counts and variables for `num_cpus` | when such a call starts, ends or lets others run |
 | the thread | `thread_settings.py`, and its part of the other layers | when a call enters the thread |
 """
@@ -15,7 +16,7 @@ import contextvars
 from collections.abc import Callable
 
 from ray_sched.code.surroundings import ProcessSurroundings
-from ray_sched.executor.process import environment
+from ray_sched.executor.process import call_changes, environment
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.executor.process.thread_counts import ThreadCounts, ThreadLibraries, variables_for
 from ray_sched.executor.process.thread_settings import ThreadSettings, separate_context
@@ -32,6 +33,17 @@ class CallCores:
         """Its variables while the layer is removed; otherwise the values that they replace."""
 
 
+class SavedChanges:
+    """The changes of a call that waits."""
+
+    changes: call_changes.Changes | None = None
+    """None while they are still in the process."""
+
+    @property
+    def are_present(self) -> bool:
+        return self.changes is None or self.changes == call_changes.present()
+
+
 class CallSettings:
     """Only the thread that holds the executor's lock may switch the program or the cores.
 
@@ -42,6 +54,8 @@ class CallSettings:
 
     def __init__(self, *, owns_process: bool, local_home: nesting.Home | None = None) -> None:
         self.cores: CallCores | None = None
+        self.of_waiting: SavedChanges | None = None
+        """Gets the present changes when they are undone."""
         self._local_home = local_home
         self._of_threads: ThreadSettings | None = None
         self._libraries: ThreadLibraries | None = None
@@ -49,6 +63,8 @@ class CallSettings:
             counts = ThreadCounts()
             self._libraries = ThreadLibraries(counts)
             self._program = self._without_program = ProgramSettings(ProcessSurroundings(), counts)
+            call_changes.watch()
+            call_changes.replaced.clear()
 
     # --- the process ---
 
@@ -57,11 +73,37 @@ class CallSettings:
         assert self._libraries is not None
         cores = self.cores
         self.use_cores(None)
+        self.undo_changes()
         self._program.save()
         self._program = switch_code() or self._without_program
         self._program.restore()
+        call_changes.replaced.clear()  # the switch is not a call's change
         self._libraries.switch(self._program.counts)
         self.use_cores(cores)
+
+    def follow_variables(self) -> None:
+        """Give the libraries the thread counts that the present environment asks for."""
+        assert self._libraries is not None and self.cores is None
+        self._program.counts = ThreadCounts()
+        self._libraries.switch(self._program.counts)
+
+    def begin_wait(self) -> SavedChanges:
+        """Return the object that gets the changes of a waiting call, if another call needs the process."""
+        self.of_waiting = self.of_waiting or SavedChanges()
+        return self.of_waiting
+
+    def undo_changes(self) -> None:
+        """Remove the layers of the cores and of a call's changes."""
+        if self._libraries is None:
+            return
+        self.use_cores(None)
+        saved, self.of_waiting = self.of_waiting or SavedChanges(), None
+        saved.changes = call_changes.undo()
+
+    def redo_changes(self, saved: SavedChanges) -> None:
+        """Remove the layer of the cores, and give a call its changes back."""
+        self.use_cores(None)
+        call_changes.redo(saved.changes or {})
 
     def use_cores(self, cores: CallCores | None) -> None:
         """Give the process the cores of a call; with None, those of the program."""
@@ -72,6 +114,7 @@ class CallSettings:
         if cores is not None:
             cores.variables = environment.swap(cores.variables or variables_for(cores.num_cpus))
         self.cores = cores
+        call_changes.ignored = () if cores is None else cores.variables
         self._libraries.switch((cores or self._program).counts)
 
     # --- threads ---

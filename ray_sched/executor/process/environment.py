@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import FrameType
 from typing import Final, NamedTuple
 
@@ -22,6 +22,8 @@ _from_imports: Final[dict[str, str]] = {}
 """The variables that installed packages have set while they were imported."""
 _chosen: set[str] = set()
 """The environment variables that the active program has sent, or that its functions have set."""
+on_write: Callable[[str, str | None], None] = lambda name, former: None  # noqa: E731  # it is replaced
+"""Gets each variable that was set or removed through `os.environ`, with its former value."""
 
 
 class SavedEnvironment(NamedTuple):
@@ -46,13 +48,17 @@ class _Watched(os._Environ):  # type: ignore[type-arg]
         return super().__getitem__(name)  # type: ignore[no-any-return]
 
     def __setitem__(self, name: str, value: str) -> None:
+        former = value_of(name)
         super().__setitem__(name, value)
+        on_write(name, former)
         _chosen.add(name)
         if _is_import_of_package(sys._getframe(1)):
             _from_imports[name] = value
 
     def __delitem__(self, name: str) -> None:
+        former = value_of(name)
         super().__delitem__(name)
+        on_write(name, former)
         _chosen.add(name)
 
 

@@ -15,7 +15,7 @@ from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.load import FOR_READER, ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.code.program_modules import ProcessState
-from ray_sched.executor.process.call_settings import CallCores
+from ray_sched.executor.process.call_settings import CallCores, SavedChanges
 
 
 class Abandoned(BaseException):
@@ -55,6 +55,8 @@ class RunningFunction:
     """While it waits: only deeper calls may run."""
     needs: ProcessState | None = field(default=None, init=False)
     """Until it works again after a wait: the program and the variables with which it continues."""
+    changes: SavedChanges | None = field(default=None, init=False)
+    """After a wait has begun: the environment variables and the working directory that it has set."""
     cores: CallCores | None = field(default=None, init=False)
     """Set if it has `num_cpus`, once it is loaded."""
     on_limit: Callable[[], None] = lambda: None

@@ -25,6 +25,7 @@ from ray_sched.executor.code.django_tasks import close_connections
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.parts import Components
+from ray_sched.executor.process import call_changes
 from ray_sched.executor.process.call_settings import CallCores
 from ray_sched.executor.process.forks import end_if_child
 from ray_sched.executor.process.thread_settings import take_changes
@@ -80,6 +81,8 @@ class FunctionRunner:
             parts.load.ran(request.function, now - running.began, now)
             parts.endings.log_run(request, now - running.began)
             request.follow(result)
+            if call_changes.replaced:
+                parts.undo_changes(running)
             parts.history.add(
                 (now, request.names, "{} is done, and {} follows", (running.function, request.function))
             )

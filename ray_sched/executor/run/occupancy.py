@@ -93,8 +93,11 @@ class Occupancy:
 
     def has_working_call(self, *, besides: RunningFunction | None) -> bool:
         """Return whether a task runs, or a function that does not wait for a call."""
-        functions = [each for each in self._others(besides) if not (each.waiting_threads or each.needs)]
-        return self._tasks.are_running or bool(functions)
+        return self._tasks.are_running or self.has_working_function(besides=besides)
+
+    def has_working_function(self, *, besides: RunningFunction | None) -> bool:
+        """Return whether a synchronous function runs that does not wait for a call."""
+        return any(not (each.waiting_threads or each.needs) for each in self._others(besides))
 
     def _others(self, own: RunningFunction | None) -> list[RunningFunction]:
         return [each for each in self._stack.all.copy() if each is not own]

@@ -45,7 +45,7 @@ from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components
-from ray_sched.executor.process import leftovers, previous_process
+from ray_sched.executor.process import call_changes, leftovers, previous_process
 from ray_sched.executor.run.block_runner import BlockRunner
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.function_runner import FunctionRunner
@@ -163,7 +163,7 @@ class RunThread:
         else:
             parts.prints.keep_level()
             parts.programs.enter(None)  # otherwise the first call would undo the settings of the imports
-            load = partial(release.load, parts.kvs, parts.programs, parts.unlocked)
+            load = partial(release.load, parts.kvs, parts.settings, parts.unlocked)
             is_ready = self._as_setup(release.kind, load)
             parts.functions.deploy(release.functions)
             self._runner.deployed_threads = release.threads
@@ -176,8 +176,10 @@ class RunThread:
         """Load a release in this thread, because a `setup` may open connections that belong to it."""
         setup = self.running.begin_setup(kind)
         caller = nesting.Caller(setup.depth, partial(self._waiting, setup), library=self._parts.library)
+        self._parts.undo_changes(setup)
         try:
-            return nesting.run(caller, load)
+            with nesting.setting_up():
+                return nesting.run(caller, load)
         finally:
             self.running.end(setup)
             self._parts.share_thread_settings()
@@ -421,6 +423,8 @@ class RunThread:
                 if request.owner is not None and not self._reports.start(request):
                     request.is_cancelled = True
             function = running.begin(run)
+            if call_changes.replaced or parts.settings.of_waiting:
+                parts.undo_changes(function)
             if is_long and self._outcomes.has_news:
                 self._reports.status()
             caller.depth, caller.lend_capacity = function.depth, partial(self._waiting, function)
@@ -478,7 +482,7 @@ class RunThread:
         if self._release is not None and self._count_calls(self._release, run):
             return True
         has_other_work = self._events or self._parts.inbox or self._parts.async_calls.all
-        return has_other_work or self._load.is_due or self._parts.stopping.is_set()
+        return has_other_work or call_changes.replaced or self._load.is_due or self._parts.stopping.is_set()
 
     def load_pins(self) -> None:
         """Load pinned functions while another function runs, because the creation of a DAG waits for them."""
@@ -544,6 +548,7 @@ class RunThread:
                 request.noted().has_waited = True
             needs = None if programs is None else programs.state
             if parts.stack.begin_wait(function, needs, for_reader=for_reader):
+                function.changes = parts.settings.begin_wait()
                 given = function, function.waits
                 threading.Thread(
                     target=self._work_during_wait, args=given, name="executor-nested", daemon=True
@@ -557,6 +562,7 @@ class RunThread:
                     self._report()
                     parts.receiver.wake()  # the thread that took over
                     self._restore_variables(function)
+                    self._restore_changes(function)
                     function.needs = function.needs if function.waiting_threads else None
                     parts.settings.use_cores(parts.stack.cores)
             parts.settings.enter_thread()
@@ -587,3 +593,14 @@ class RunThread:
                 sleep(POLL_S)
         if not function.is_abandoned:
             parts.programs.resume(*function.needs)
+
+    def _restore_changes(self, function: RunningFunction) -> None:
+        """Restore a function's environment and working directory, once no other synchronous one executes."""
+        parts, saved = self._parts, function.changes
+        while saved is not None and not saved.are_present and not function.is_abandoned:
+            if not parts.occupancy.has_working_function(besides=function):
+                parts.undo_changes(function)
+                parts.settings.redo_changes(saved)
+                return
+            with parts.unlocked:
+                sleep(POLL_S)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,6 +19,7 @@ from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.run.invocation import call, call_batch
 from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseSettings
 from ray_sched.wire.calls_pb2 import CallOptions
+from tests.commands import PATIENCE_S
 
 TASKS = (Path(__file__).with_name("scripts") / "released.py").read_text()
 Load = Callable[..., tuple[dict[str, Any], ReleaseLoad]]
@@ -68,3 +71,11 @@ def test_a_handler_of_failures_belongs_to_the_release(load: Load) -> None:
 def test_a_handler_outside_of_the_modules_fails_the_release(load: Load) -> None:
     _, phase = load("import pprint, ray_sched\n@ray_sched.function(on_failure=pprint.pp)\ndef work(): ...")
     assert "deploy the module pprint, too" in phase.error
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="BLAS uses at most the machine's cores")
+def test_loaded_libraries_follow_the_thread_count_of_the_release(tmp_path: Path) -> None:
+    script = Path(__file__).with_name("scripts") / "release_threads.py"
+    inherited = {name: value for name, value in os.environ.items() if not name.endswith("_NUM_THREADS")}
+    environment = inherited | {"OMP_NUM_THREADS": "1"}
+    subprocess.run([sys.executable, script], cwd=tmp_path, env=environment, check=True, timeout=PATIENCE_S)
