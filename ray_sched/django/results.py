@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
@@ -11,7 +12,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from ray_sched.django.django_internals import RETURN_VALUE
-from ray_sched.django.framework import base, normalize_json
+from ray_sched.django.framework import base, normalize_json, task_backends
 from ray_sched.serialization.values import dumps, loads
 
 WORKER: Final = "ray_sched"
@@ -46,9 +47,8 @@ class Note(NamedTuple):
         self, task: Any, id: str, status: str, attempts: int = 0, started_at: datetime | None = None
     ) -> Any:
         """Return the `TaskResult` of the task that was enqueued in this way."""
-        is_same = all(getattr(task, name) == value for name, value in self.using.items())
         return base.TaskResult(
-            task=task if is_same else task.using(**self.using),
+            task=self._as_enqueued(task),
             id=id,
             status=base.TaskResultStatus(status),
             enqueued_at=self.at,
@@ -62,6 +62,16 @@ class Note(NamedTuple):
             worker_ids=[WORKER] * attempts,
         )
 
+    def _as_enqueued(self, task: Any) -> Any:
+        """Return the task with `using`. Django does not validate it again: its queue may be gone by now."""
+        changes = {name: value for name, value in self.using.items() if getattr(task, name) != value}
+        if changes.get("backend", task.backend) not in task_backends.settings:
+            del changes["backend"]
+        if changes:
+            task = replace(task)
+            change(task, **changes)
+        return task
+
 
 def task_named(name: str) -> Any:
     """Return the task of a job's function; None if this project has none of that name."""
@@ -73,7 +83,7 @@ def task_named(name: str) -> Any:
 
 
 def change(result: Any, **fields: Any) -> None:
-    """Change a `TaskResult`, as backends do. It is frozen for their users."""
+    """Change a `TaskResult` or a `Task`, as backends do. They are frozen for their users."""
     for name, value in fields.items():
         object.__setattr__(result, name, value)
 
