@@ -52,6 +52,13 @@ def test_a_call_is_one_trace_from_the_client_to_each_function(
     assert {span.parent.span_id for span in found[:3] if span.parent} == {found[3].context.span_id}
 
 
+def test_a_scheduled_job_starts_a_trace(bench: Bench, exporter: InMemorySpanExporter) -> None:
+    bench.register("tick", lambda library: 1)
+    bench.start()
+    assert bench.ingress.result(bench.ingress.run("tick", schedule="hourly")) == 1
+    assert [(span.name, span.parent) for span in exporter.get_finished_spans()] == [("run tick", None)]
+
+
 def seen_by_function() -> tuple[str, object]:
     return trace.get_current_span().get_span_context().trace_state.to_header(), baggage.get_baggage("user")
 

@@ -47,7 +47,9 @@ class RunHeader(Header):
         self.codes = codes + (0,) * (len(self.functions) - len(codes))
         self.dag = self.name if self.is_dag else fields.step.dag
         """The DAG's name; empty for the call of a single function."""
-        self.body, self.prints, self.traceparent = fields.function, fields.prints, fields.traceparent
+        self.body, self.prints = fields.function, fields.prints
+        self.traceparent = fields.traceparent or ("-" if fields.schedule else "")
+        """The trace context. A scheduled job has no caller: its context is invalid, which starts a trace."""
         self.has_limit = bool(self.options.limit)
         self.is_for_job = self.options.detached
         """True for a job, and for its steps."""
