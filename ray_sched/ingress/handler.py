@@ -464,7 +464,7 @@ class CallHandler:
         self.executors.store.identity = update.store_id
         has_other_apps = update.kinds != self._functions.kinds
         self._functions.learn(update.settings, update.kinds, update.versions)
-        self._functions.learn_releases(update.releases)
+        self._functions.learn_releases(update.releases, now)
         self.owner.deployed_options = update.options
         codes = self._functions.codes
         codes.update({name: max(at_us, codes.get(name, 0)) for name, at_us in update.functions.items()})

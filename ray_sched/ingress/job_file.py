@@ -224,6 +224,11 @@ class JobFile:
         sql = "SELECT number, id, function FROM jobs INDEXED BY jobs_by_state WHERE state = 'waiting'"
         return self._read(f"{sql} AND number > ? ORDER BY number LIMIT ?", after, most)
 
+    def waiting_headers(self, after: int, most: int) -> list[tuple[int, str, bytes]]:
+        """Return the rows of `waiting`, each as its number, function and header."""
+        sql = "SELECT number, function, header FROM jobs INDEXED BY jobs_by_state WHERE state = 'waiting'"
+        return self._read(f"{sql} AND number > ? ORDER BY number LIMIT ?", after, most)
+
     def open_job_of(self, schedule: str) -> str:
         sql = "SELECT id FROM jobs WHERE schedule = ? AND schedule != '' AND ended_at = 0"
         return next((id for (id,) in self._read(f"{sql} ORDER BY number DESC LIMIT 1", schedule)), "")

@@ -272,10 +272,12 @@ class JobHandler:
             log.error("a declared schedule cannot be added: %s", refused)
 
     def count_waiting(self, functions: Collection[str]) -> Work[dict[str, int]]:
-        """Return the number of waiting jobs for those of these functions that have any."""
+        """Return the number of waiting jobs that need each of these functions, also as their `on_failure`."""
         counts, after = Counter[str](), 0
-        while found := self.file.waiting(after, SLICE):
-            counts.update(function for _, _, function in found if function in functions)
+        while found := self.file.waiting_headers(after, SLICE):
+            for _, function, header in found:
+                handler = CallHeader.FromString(header).options.on_failure.function
+                counts.update(name for name in {function, handler} if name in functions)
             after = found[-1][0]
             yield len(found)
         return dict(counts)

@@ -9,11 +9,13 @@ Scheduler has named that release, the calls wait for a kind that has no executor
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from ray_sched.core.calls.call import Target
+from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.states import Sent
 from ray_sched.core.catalog.function_settings import FunctionSettings, Traits, settings_in
 from ray_sched.core.catalog.known_releases import KnownReleases
 from ray_sched.core.catalog.nameless_releases import FunctionVersions
@@ -34,6 +36,8 @@ class KnownFunctions:
         self.kinds: Mapping[str, str] = {}
         self.versions: Mapping[str, FunctionVersions] | None = None
         self.releases = KnownReleases()
+        self._replaced_at: dict[str, float] = {}
+        """When each draining release stopped serving; minus infinity if that was before this process."""
         self.codes: dict[str, int] = {}
         """When each function was registered, in Unix microseconds. Calls from then on run that code."""
         self.traits: dict[str, Traits] = {}
@@ -52,10 +56,22 @@ class KnownFunctions:
         self.has_other_kinds |= (settings, kinds, versions) != (self.settings, self.kinds, self.versions)
         self.settings, self.kinds, self.versions = settings, kinds, versions
 
-    def learn_releases(self, serialized: Sequence[bytes]) -> None:
+    def learn_releases(self, serialized: Sequence[bytes], now: float) -> None:
         if serialized != self.releases.serialized:
+            at = now if self.releases.serialized else -math.inf
             self.releases = KnownReleases(serialized)
+            self._replaced_at = {kind: self._replaced_at.get(kind, at) for kind, _ in self.releases.draining}
             self.has_other_kinds = True
+
+    def may_be_newer(self, call: Call, nested: Target) -> bool:
+        """Return whether a call's result may come from a later release than a nested call has to run in."""
+        kind = nested.releases and self.releases.draining_kind(nested)
+        if not kind or self.releases.draining_kind(call.header.target) == kind:
+            return False
+        if not (call.is_over or isinstance(call.state, Sent)):
+            return True
+        sent_at = call.sent_at()
+        return (call.changed_at if sent_at is None else sent_at) >= self._replaced_at[kind]
 
     def settings_of(self, function: str, kind: str = "") -> FunctionSettings:
         """Return a function's settings: those in a draining release if `kind` is one, and else the latest."""

@@ -69,6 +69,7 @@ class CallOwner(CallData):
         self.policy = policy
         self.dispatcher = dispatcher = Dispatcher(config, self, executors, policy, rng)
         self.known = dispatcher.functions.known
+        self.results.keys.may_be_newer = self.known.may_be_newer
         self.sender = dispatcher.sender
         self.handover = dispatcher.handover
         self.mode = mode = GroupMode(config, self, executors, self.known)

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import heapq
 import itertools
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from ray_sched.core.calls.call import Call, Header, Holder
+from ray_sched.core.calls.call import Call, Header, Holder, Target
 from ray_sched.core.calls.states import RunsSteps, Sent
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.errors import InvalidArgumentError, QueueFullError
@@ -38,6 +39,8 @@ class CallKeys:
     """The calls that have idempotency keys. Each of them has the holder `KEY`."""
 
     def __init__(self, holds: Holds) -> None:
+        self.may_be_newer: Callable[[Call, Target], bool] = lambda call, nested: False
+        """See `KnownFunctions.may_be_newer`."""
         self._holds = holds
         self._calls: dict[tuple[str, str], Call] = {}
         """The calls by their `identity`: the function and the idempotency key."""
@@ -50,9 +53,9 @@ class CallKeys:
     def holder(self, header: Header) -> Call | None:
         """Return the call that has a header's idempotency key.
 
-        Raises BadMessageError if that call had other arguments, and QueueFullError if there are too many
-        keys. Raises UnknownInputError if the caller has to send the call in another form: see
-        `client/calls/idempotency_keys.py`.
+        Raises BadMessageError if that call had other arguments or is of a newer release, and QueueFullError
+        if there are too many keys. Raises UnknownInputError if the caller has to send the call in another
+        form: see `client/calls/idempotency_keys.py`.
         """
         call = self.holder_of_key(header)
         if call is None and len(self._calls) >= MAX_REMEMBERED:
@@ -60,13 +63,20 @@ class CallKeys:
                 f"the limit of {MAX_REMEMBERED} idempotency keys is reached: try again later"
             )
         if call is not None:
+            if self.may_be_newer(call, header.target):
+                raise InvalidArgumentError(
+                    f"a call of {header.name!r} with the idempotency key {header.key!r} may belong to a "
+                    "newer release than its caller: retry the caller, which then runs in the live release"
+                )
             _compare(call, header)
         return call
 
     def shared_with(self, header: Header) -> Call | None:
-        """Return the call with a header's idempotency key; None if it is known to have other arguments."""
+        """Return the call with a header's idempotency key; None if it is known that `holder` refuses."""
         call = self.holder_of_key(header)
-        return None if call is None or _have_other_arguments(call.header, header) else call
+        if call is None or self.may_be_newer(call, header.target):
+            return None
+        return None if _have_other_arguments(call.header, header) else call
 
     def add(self, call: Call, now: float) -> None:
         """Give a call its idempotency key. If another call has the key, that call loses it."""

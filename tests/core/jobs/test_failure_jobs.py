@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from ray_sched.core.jobs.rows import Commit
+from ray_sched.core.slices import finish
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from tests.world.head import HOUR, Head
@@ -22,6 +23,12 @@ def alerts(head: Head) -> list[Any]:
     head.later(1)
     head.finish_all()
     return [given(run)[0] for run in head.runs if run.function == "alert"]
+
+
+def test_a_waiting_job_needs_its_handler(head: Head) -> None:
+    head.submit("with", delay_s=HOUR, on_failure=ALERT)
+    head.submit("without", delay_s=HOUR)
+    assert finish(head.handler.jobs.count_waiting({"f", "alert", "other"})) == {"f": 2, "alert": 1}
 
 
 def test_only_the_last_failure_makes_a_job_and_in_the_same_commit(head: Head) -> None:

@@ -52,7 +52,7 @@ def deploy(head: Head, *schedules: Periodic, number: int = 1, queue: str = "") -
     function = DeployedFunction(name="f", queue=queue, schedules=[each.serialized("f") for each in schedules])
     django = DjangoProject(time_zone="Asia/Tokyo")
     release = AppRelease(number=number, state=AppRelease.SERVING, functions=[function], django=django)
-    head.handler.owner.known.learn_releases((release.SerializeToString(),))
+    head.handler.owner.known.learn_releases((release.SerializeToString(),), head.now)
     head.handler.jobs.follow_releases(head.now)
 
 

@@ -98,7 +98,7 @@ NESTED: Any = {"depth": 1, "outer": OuterCall(releases=["other@7", "shop@1"])}
 
 def drain(group: Group, *old: DeployedFunction) -> None:
     release = AppRelease(app="shop", number=1, state=AppRelease.DRAINING, functions=old)
-    group.owner.known.learn_releases((release.SerializeToString(),) if old else ())
+    group.owner.known.learn_releases((release.SerializeToString(),) if old else (), group.now)
     group.dispatcher.targets.clear()
 
 
@@ -125,6 +125,29 @@ def test_a_nested_call_stays_in_its_callers_release_if_that_has_the_function(
 
 def test_a_nested_job_goes_to_the_live_release(switched: Group) -> None:
     assert switched.tids(switched.call(detached=True, **NESTED)) == [2]
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_draining_call_shares_no_idempotency_key_with_a_newer_release(has_ended: bool) -> None:
+    group = Group(1)
+    serve(group, f="shop@1")
+    live = AppRelease(app="shop", number=1, state=AppRelease.SERVING)
+    group.owner.known.learn_releases((live.SerializeToString(),), group.now)
+    group.join(1, kind="shop@1")
+    group.join(2, kind="shop@2")
+    assert group.tids(group.call(key="before")) == [1]
+    group.later(0.1)
+    serve(group, f="shop@2")
+    drain(group, DeployedFunction(name="f"))
+    assert group.tids(group.call(key="after")) == [2]
+    if has_ended:
+        group.finish(1)
+        group.finish(2)
+    with pytest.raises(BadMessageError, match="newer release"):
+        group.call(key="after", **NESTED)
+    assert group.call(key="before", **NESTED) == []
+    runs = group.call(key="own", **NESTED) + group.call(key="own", **NESTED) + group.call(key="own")
+    assert group.tids(runs if has_ended else runs + group.finish(1)) == [1]
 
 
 def test_the_steps_of_a_nested_dag_stay_in_its_callers_release(switched: Group) -> None:
