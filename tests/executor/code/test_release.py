@@ -38,7 +38,7 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Load]:
         release._settings = ReleaseSettings(modules=["released"], **settings)
         release.may_load.set()
         with mock.patch.object(release, "_enter"):
-            release.load(mock.Mock(), mock.Mock(), contextlib.nullcontext())
+            release.load(mock.Mock(get_bytes=lambda key: None), mock.Mock(), contextlib.nullcontext())
         return release.functions, phases[-1]
 
     yield loaded
