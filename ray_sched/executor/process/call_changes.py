@@ -105,6 +105,6 @@ def _is_of_call() -> bool:
     if nesting.setups or nesting.current() is None:
         return False
     frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code.co_name != "_call_with_frames_removed":  # in importlib
+    while frame is not None and not frame.f_code.co_filename.startswith("<frozen importlib"):
         frame = frame.f_back
     return frame is None

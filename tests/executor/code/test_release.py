@@ -17,7 +17,7 @@ from ray_sched.code import declarations
 from ray_sched.core.catalog.releases import ReleaseLoad
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.run.invocation import call, call_batch
-from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseSettings
+from ray_sched.wire.apps_pb2 import AppRelease, DeployedFunction, ReleaseSettings
 from ray_sched.wire.calls_pb2 import CallOptions
 from tests.commands import PATIENCE_S
 
@@ -37,7 +37,7 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Load]:
         release = LoadedRelease("app@1", "", tmp_path, phases.append)
         release._settings = ReleaseSettings(modules=["released"], **settings)
         release.may_load.set()
-        with mock.patch.object(release, "_enter"):
+        with mock.patch.object(release, "_enter", return_value=AppRelease(state=AppRelease.STARTING)):
             release.load(mock.Mock(get_bytes=lambda key: None), mock.Mock(), contextlib.nullcontext())
         return release.functions, phases[-1]
 
