@@ -25,6 +25,7 @@ MAY_UNPICKLE = {
     "serialization/unpickling.py": "does it for values.py",
     "serialization/arrow_arrays.py": "does it for the objects in arrays, for values.py",
     "serialization/stored_form.py": "does it for stored values with large arrays, for values.py",
+    "serialization/reducers.py": "pickles definitions, and rebuilds them for values.py",
     "serialization/small_values.py": "does what values.py does, for the items of a map",
     "pickling.py": "only pickles",
     "serialization/arrays.py": "only pickles",
