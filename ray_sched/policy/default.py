@@ -130,7 +130,7 @@ class Policy:
         if better.free:
             return self._rank(call, better)._replace(reason=EARLIER_FAILURES)
         has_failed_widely = len(failed_nodes) > 1 or 2 * len({*failed}) > len(candidates.all)
-        if has_failed_widely or call.fails_everywhere or not better.all:
+        if has_failed_widely or call.fails_by_itself or not better.all:
             return None
         if not candidates.free and not candidates.overloaded:  # a fallback would leave the candidates
             return Prefer(better.all, math.inf, EARLIER_FAILURES)

@@ -118,8 +118,8 @@ class CallView(Protocol):
         """The executor of each failed attempt."""
 
     @property
-    def fails_everywhere(self) -> bool:
-        """True if the function has just failed on most executors, so the inputs seem to be the cause."""
+    def fails_by_itself(self) -> bool:
+        """True if an executor of `failed_on` has run the function well since, or most executors fail it."""
 
     @property
     def suspects(self) -> Mapping[ExecutorView, Suspicion]:

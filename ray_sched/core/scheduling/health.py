@@ -65,6 +65,8 @@ class _Streak:
     """The node whose executors share the streak, if any."""
     since: float = 0.0
     """When the suspicion began."""
+    unheld_at: float = 0.0
+    """When rule 4 last let a call pass. The backoff starts again there."""
     tried_at: float = 0.0
     """When the last bad run ended, or the last trial began."""
     shown: int = 0
@@ -78,6 +80,7 @@ class _Streak:
     lost_s: float = 0.0
     """How much longer than usual the last slow run took."""
     excused_at: float = 0.0
+    """When rule 2 last applied. For a while, bad runs of the calls that waited then do not count."""
     excused_until: float = 0.0
     is_suspect: bool = False
     is_outlier: bool = False
@@ -93,12 +96,8 @@ class _Streak:
             self.clear()
             self.excused_at, self.excused_until = now, max(self.excused_until, next_result_at)
 
-    def excuses(self, call: Call, now: float) -> bool:
-        """Return whether a bad run does not count: its call was already waiting when rule 2 last applied."""
-        return call.came_at < self.excused_at and now < self.excused_until
-
     def trial_at(self) -> float:
-        backoff_s = BACKOFF_FACTOR * (self.tried_at - self.since)
+        backoff_s = BACKOFF_FACTOR * (self.tried_at - max(self.since, self.unheld_at))
         if not self.shown:
             return self.tried_at + max(backoff_s, PATIENCE_S)
         if not self.rounds:  # the inputs may have changed since the streak began
@@ -128,7 +127,7 @@ class _Streaks(dict[Address, _Streak]):
             streak = _Streak(sum(self[each].length for each in there), address[0])
             self.update(dict.fromkeys(there, streak))
         if not streak.is_suspect:
-            streak.length += not streak.excuses(call, now)
+            streak.length += call.came_at >= streak.excused_at or now >= streak.excused_until
             streak.is_suspect, streak.since = streak.length >= FAILURES_IN_A_ROW, now
             for each in self.values():
                 each.proof = 0
@@ -158,13 +157,12 @@ class _Function:
     failing: _Streaks = field(default_factory=_Streaks)
     slow: _Streaks = field(default_factory=_Streaks)
     times_s: deque[tuple[Address, float]] = field(default_factory=lambda: deque(maxlen=MANY_RUNS))
-    """The latest run times outside of streaks."""
     ran_at: float = 0.0
 
     def usual_s(self, address: Address) -> float:
-        """Return the median run time on an executor's peers; its own, if no peer has run the function."""
+        """Return the median run time on an executor's peers; without such runs, its own oldest one."""
         of_peers = [seconds for each, seconds in self.times_s if each != address]
-        return statistics.median_low(of_peers or [seconds for _, seconds in self.times_s] or [math.inf])
+        return statistics.median_low(of_peers or [self.times_s[0][1] if self.times_s else math.inf])
 
     def suspects(self) -> dict[Address, _Streak]:
         return self.failing.suspects() or self.slow.suspects()  # both together could be more than half
@@ -197,11 +195,10 @@ class ExecutorHealth:
         usual_s = function.usual_s(address)
         if seconds is not None and seconds > max(SLOW_FACTOR * usual_s, LEAST_SLOW_S):
             function.slow.on_bad(address, call, self._table.nodes[executor.kind], now)
+            function.slow[address].lost_s = seconds - usual_s
         else:
             function.slow.on_good(address, call)
-        if seconds is not None and (streak := function.slow.get(address)) and streak.length:
-            streak.lost_s = seconds - usual_s
-        elif seconds is not None:
+        if seconds is not None:
             function.times_s.append((address, seconds))
         self._review(executor.kind, call.header.name, function)
         is_short = max(now - call.changed_at, self._usual_s(call)) < LEAST_SLOW_S
@@ -214,7 +211,7 @@ class ExecutorHealth:
             function = self._function_of(call, executor, now)
             function.failing.on_bad(address, call, self._table.nodes[executor.kind], now)
             self._review(executor.kind, call.header.name, function)
-            if call.header.retries and self.fails_everywhere(executor.kind, call, now):
+            if call.header.retries:
                 self.on_chance()
 
     def _review(self, kind: str, name: str, function: _Function) -> None:
@@ -259,12 +256,14 @@ class ExecutorHealth:
     def on_sent(self, name: str, executor: Executor, now: float) -> None:
         """Note that an executor gets a call. For a suspect, that is a trial."""
         if streak := self._suspicion_of(name, executor):
+            if not self._is_held(streak, executor, name, now):
+                streak.unheld_at = now
             streak.rounds += bool(streak.shown)
             streak.tried_at, streak.shown = now, 0
 
-    def fails_everywhere(self, kind: str, call: Call, now: float) -> bool:
-        function = self._functions.get(call.header.name, {}).get(kind)
-        return function is not None and any(each.excuses(call, now) for each in function.failing.values())
+    def has_streak(self, kind: str, name: str, address: Address) -> bool:
+        function = self._functions.get(name, {}).get(kind)
+        return function is not None and address in function.failing and function.failing[address].length > 0
 
     def is_suspect(self, name: str, executor: Executor) -> bool:
         return self._suspicion_of(name, executor) is not None
@@ -287,16 +286,17 @@ class ExecutorHealth:
             if (executor := self._table.executors.get(address)) is None:
                 continue
             is_failing = streak is function.failing.get(address)
-            is_proven = streak.is_outlier or streak.shown
-            if is_proven or now < streak.since + PATIENCE_S or self._has_witness(executor, name):
+            if self._is_held(streak, executor, name, now):
                 backoff_s = max(0.0, streak.trial_at() - now)
                 lost_s = streak.lost_s if streak.is_outlier else 0.0
                 yield executor, policy.Suspicion(is_failing, lost_s, backoff_s, not backoff_s)
             else:
                 yield executor, policy.Suspicion(is_failing, 0.0, 0.0, needs_trial=False)
 
-    def _has_witness(self, suspect: Executor, name: str) -> bool:
-        """Return whether a peer runs a function for which an executor is suspected."""
+    def _is_held(self, streak: _Streak, suspect: Executor, name: str, now: float) -> bool:
+        """Return whether a suspect gets only trials: see rule 4."""
+        if streak.is_outlier or streak.shown or now < streak.since + PATIENCE_S:
+            return True
         names = {other for _, other in self.suspected if self.is_suspect(other, suspect)}
         sessions, suspects = self._data.sessions.by_address, self.suspected[suspect.kind, name].suspects()
         peers = (each.address for each in self._table.reporting[suspect.kind] if each.address not in suspects)

@@ -136,8 +136,9 @@ class ReadOnlyQueuedCall(ReadOnlyCall):
         return [*map(self._views.at, self._preferences.failures_of(self._call))]
 
     @property
-    def fails_everywhere(self) -> bool:
-        return self._preferences.health.fails_everywhere(self._kind, self._call, self._views.now)
+    def fails_by_itself(self) -> bool:
+        health, failures = self._preferences.health, self._preferences.failures_of(self._call)
+        return not all(health.has_streak(self._kind, self._call.header.name, each) for each in failures)
 
     @property
     def suspects(self) -> Mapping[policy.ExecutorView, policy.Suspicion]:

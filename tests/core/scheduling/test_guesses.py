@@ -78,6 +78,20 @@ def test_no_job_uses_up_its_retries_on_a_broken_executor():
     assert sum(each.executor == 0 for each in attempts) == 40
 
 
+def test_a_retry_does_not_wait_to_leave_an_executor_that_has_succeeded_since():
+    items = [Item(0.01, is_invalid=True), Item(0.01)]
+    long, retried = Phase([Item(30)], function="g"), Phase(items, options={"retries": 1}, after_s=1)
+    assert end_of(attempts_of(long, retried, executors=2, per_node=2), phase=1) <= 1.1
+
+
+def test_the_backoff_of_a_suspect_does_not_grow_while_it_takes_calls():
+    invalid = Phase([Item(1, is_invalid=True)] * 20, after_s=0.1)
+    first = Stage([Phase([Item(30)], function="g"), invalid])
+    second = Stage([Phase([Item(10), *[Item(0.1)] * 10])])
+    attempts = plain_queue.simulated(Run([first, second], executors=2, per_node=2))
+    assert max(each.began_s for each in attempts[1]) <= 1.5
+
+
 @pytest.mark.parametrize(("executors", "per_node"), [(4, 2), (16, 8), (12, 4)])
 @pytest.mark.parametrize("seconds", [0.02, 2])
 @pytest.mark.parametrize("invalid_share", [0, 0.1])
@@ -139,7 +153,7 @@ RUNS = 100
 MOST_MISLED = 5
 """How many of `RUNS` may exceed the limit because invalid inputs have misled the scheduler.
 
-About one does: healthy executors become suspects, or retries wait in vain for another executor.
+About one does, mostly because a healthy executor is a suspect until a long call of a peer has ended.
 """
 NIGHTLY = [pytest.param(first, marks=pytest.mark.nightly) for first in range(RUNS, 2000, RUNS)]
 

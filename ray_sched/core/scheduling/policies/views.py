@@ -269,7 +269,7 @@ class ReadOnlyCall:
         return ()
 
     @property
-    def fails_everywhere(self) -> bool:
+    def fails_by_itself(self) -> bool:
         return False
 
     @property
