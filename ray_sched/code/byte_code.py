@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dis
 import functools
-from collections.abc import Iterator, Sequence
-from types import CodeType
+from collections.abc import Iterable, Iterator, Sequence
+from types import CodeType, FunctionType
 from typing import Final, NamedTuple
 
 Path = tuple[str, ...]
@@ -14,6 +14,7 @@ Path = tuple[str, ...]
 _GLOBAL: Final = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _ATTRIBUTE: Final = ("LOAD_ATTR", "LOAD_METHOD")
 _STORES_GLOBAL: Final = ("STORE_GLOBAL", "DELETE_GLOBAL")
+_STORES_CELL: Final = ("STORE_DEREF", "DELETE_DEREF")
 _IMPORTERS: Final = frozenset(("import_module", "__import__", "modules"))
 UNKNOWN_MODULE: Final = "*"
 """Stands for a module that is only found when the function runs, such as one with a computed name."""
@@ -38,6 +39,8 @@ class Uses(NamedTuple):
     """The global variables that it assigns or deletes."""
     stores: bool
     """Whether it assigns to a global variable or to an attribute."""
+    finds_own_module: bool
+    """Whether it has `sys.modules[__name__]` or `import_module(__name__)`."""
 
 
 @functools.lru_cache(maxsize=10_000)
@@ -48,7 +51,7 @@ def uses_of(code: CodeType) -> Uses:
     imports: list[Import] = []
     aliases: list[tuple[str, Path, str]] = []  # a module, a path in it, and the local variable for that
     stored_globals: set[str] = set()
-    stores_attribute = False
+    stores_attribute = finds_own_module = False
     for inner in codes_in(code):
         steps = [step for step in dis.get_instructions(inner) if step.opname != "EXTENDED_ARG"]
         module = ""
@@ -59,6 +62,7 @@ def uses_of(code: CodeType) -> Uses:
                 stored_globals.add(step.argval)
             elif kind in _GLOBAL:
                 _add(global_paths, step.argval, attributes_after(steps, index))
+                finds_own_module |= step.argval == "__name__" and _is_module_key(steps, index)
             elif "LOAD_FAST" in kind or kind in ("LOAD_DEREF", "LOAD_CLASSDEREF"):
                 *others, last = names_of(step)
                 _add(local_paths, last, attributes_after(steps, index))
@@ -67,7 +71,9 @@ def uses_of(code: CodeType) -> Uses:
             elif kind == "IMPORT_NAME":
                 module = "." * steps[index - 2].argval + step.argval
                 imports.append(Import(module, frozenset()))
-                if steps[index - 1].argval is None:  # `import a.b` gives `a`
+                if steps[index - 1].argval == ("*",):
+                    imports.append(Import(module, frozenset({()})))
+                elif steps[index - 1].argval is None:  # `import a.b` gives `a`
                     module = module.partition(".")[0]
                     if "." in step.argval and steps[index + 1].opname == "IMPORT_FROM":  # `import a.b as c`
                         imports.append(Import(step.argval, frozenset({()})))
@@ -86,7 +92,31 @@ def uses_of(code: CodeType) -> Uses:
     for module, start, name in aliases:
         imports.append(Import(module, frozenset(start + path for path in local_paths.get(name, [()]))))
     stores = stores_attribute or bool(stored_globals)
-    return Uses(global_paths, local_paths, imports, frozenset(stored_globals), stores)
+    return Uses(global_paths, local_paths, imports, frozenset(stored_globals), stores, finds_own_module)
+
+
+def _is_module_key(steps: Sequence[dis.Instruction], index: int) -> bool:
+    """Return whether an instruction loads the name with which a module is looked up."""
+    before = [step.argval for step in steps[max(index - 3, 0) : index] if step.opname != "PUSH_NULL"]
+    return before[-2:] == ["modules", "get"] or any(name in before[-1:] for name in _IMPORTERS)
+
+
+def assigned_cells(functions: Iterable[FunctionType]) -> set[int]:
+    """Return the ids of the cells that some functions assign to, as `nonlocal` variables."""
+    return {
+        id(cell)
+        for function in functions
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+        if name in _nonlocals_of(function.__code__)
+    }
+
+
+@functools.lru_cache(maxsize=10_000)
+def _nonlocals_of(code: CodeType) -> frozenset[str]:
+    """Return the variables of enclosing functions that a function or its inner functions assign to."""
+    own = {step.argval for step in dis.get_instructions(code) if step.opname in _STORES_CELL}
+    inner = [_nonlocals_of(each) for each in code.co_consts if isinstance(each, CodeType)]
+    return frozenset(own.union(*inner).intersection(code.co_freevars))
 
 
 def codes_in(code: CodeType) -> Iterator[CodeType]:

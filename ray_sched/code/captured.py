@@ -29,6 +29,7 @@ from types import (
 from typing import Any, Final, NamedTuple
 
 from ray_sched import pickling
+from ray_sched.code import sources
 from ray_sched.code.byte_code import Path, uses_of
 from ray_sched.code.plain_data import CONSTANTS as CONSTANTS
 from ray_sched.code.plain_data import CONTAINERS, PlainData
@@ -240,14 +241,14 @@ class Captured:
                 self._read(variables, name, paths)
             for name in () if _is_module(variables) else uses.stored_globals:  # their values are pickled, too
                 self._read(variables, name, ())
-            if is_programs and _is_module(variables) and {"globals", "eval"} & uses.global_paths.keys():
+            reads_any = uses.finds_own_module or {"globals", "eval"} & uses.global_paths.keys()
+            if is_programs and _is_module(variables) and reads_any:
                 self._read_all(variables)
             for name, paths in uses.imports:
                 with suppress(ImportError):  # a relative import outside of a package
                     absolute = importlib.util.resolve_name(name, variables.get("__package__"))
                     self.imports.add(absolute)
-                    if is_own(absolute) and (module := sys.modules.get(absolute)) is not None:
-                        self._read_from(module, paths)
+                    self._import(absolute, paths)
         self._define(home, function)
         owner = self._owner(home, function) if is_programs else None
         if pickling.is_generic(function) and (generic := self._owner(home, function)):
@@ -263,6 +264,25 @@ class Captured:
             is_fixed = is_code(value) and not name.startswith("default ")
             if owner and not is_fixed and not is_special(name):
                 self.variables[owner._replace(name=name)] = value
+
+    def _import(self, name: str, paths: Collection[Path]) -> None:
+        """Follow an import. A module that only the call loads may read from those that are loaded."""
+        left = [(name, paths)]
+        while left:
+            name, paths = left.pop()
+            if (module := sys.modules.get(name)) is not None:
+                if not is_own(name):
+                    continue
+                self._read_from(module, paths)
+            elif not sources.may_be_own(name):
+                continue
+            elif name not in self._seen:
+                self._seen[name] = name
+                self._follow(partial(sys.modules.get, name))
+                left += [*sources.imports_of_unloaded(name), (name.rpartition(".")[0], ())]
+            if module is None or "__path__" in getattr(module, "__dict__", ()):  # these may be submodules
+                names = {path[0] for path in paths if path} - getattr(module, "__dict__", {}).keys()
+                left += [(f"{name}.{each}", ()) for each in sorted(names)]
 
     def _visit_class(self, cls: type) -> None:
         self.may_keep_state = True

@@ -6,7 +6,7 @@ would draw the same numbers from them, and there is a warning. The generators be
 
 Ray's object references: only Ray can send them. Elsewhere, `ray.get` would wait for ever.
 
-`globals()` of a script and `__subclasses__()`: on an executor they have only what the code names.
+A script's `globals()` and module, and `__subclasses__()`: on an executor they have only what the code names.
 """
 
 from __future__ import annotations
@@ -59,11 +59,11 @@ def _problems(captured: Captured) -> Iterator[str]:
             f"refers to a random number generator ({_sent.generator}), so each executor draws the same "
             "numbers: create the generator in the function, from a seed that is an argument"
         )
-    if any(
-        is_script(each.__globals__) and "globals" in uses_of(each.__code__).global_paths
-        for each in captured.functions
-        if each not in made_by
-    ):
+    own = [each for each in captured.functions if is_script(each.__globals__) and each not in made_by]
+    of_script = [uses_of(each.__code__) for each in own]
+    if any(uses.finds_own_module or "__main__" in dict(uses.imports) for uses in of_script):
+        yield "looks into the module __main__, which lacks the script's variables: use them by their names"
+    if any("globals" in uses.global_paths for uses in of_script):
         yield "calls globals(), which has only the script's variables that it names: move it into a module"
     if any("__subclasses__" in code.co_names for f in captured.functions for code in codes_in(f.__code__)):
         for base in captured.classes:

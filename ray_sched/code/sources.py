@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ray_sched.code import notebook
-from ray_sched.code.byte_code import UNKNOWN_MODULE
+from ray_sched.code.byte_code import UNKNOWN_MODULE, Import, uses_of
 from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM, PROGRAM
 from ray_sched.errors import BadMessageError
 from ray_sched.import_log import import_of, working_directory
@@ -190,6 +190,35 @@ def place_of(top: str) -> Path | None:
     if (module := sys.modules.get(top)) is None:
         return _missing_place(top)
     return own_modules.place_of(module) if own_modules.is_own(top) else None
+
+
+def may_be_own(name: str) -> bool:
+    """Return whether a module, which need not be loaded or exist, would belong to the program."""
+    top = name.partition(".")[0]
+    return top.isidentifier() and place_of(top) is not None
+
+
+def imports_of_unloaded(name: str) -> list[Import]:
+    """Return what a module of the program imports, anywhere in its file. No code runs."""
+    top, *parts = name.split(".")
+    if (place := place_of(top)) is None:
+        return []
+    path = own_modules.copy_of(place).joinpath(*parts)
+    with suppress(OSError, SyntaxError, ValueError, ImportError):  # it cannot be imported
+        for file, package in (path / "__init__.py", name), (path.with_suffix(".py"), name.rpartition(".")[0]):
+            if file.is_file():
+                found = _imports_with_paths(file, _stamp_of(file))
+                return [
+                    Import(importlib.util.resolve_name(module, package), paths)
+                    for module, paths in found
+                    if package or not module.startswith(".")
+                ]
+    return []
+
+
+@lru_cache(maxsize=10_000)
+def _imports_with_paths(file: Path, stamp: tuple[int, int]) -> list[Import]:
+    return uses_of(compile(file.read_bytes(), file, "exec", dont_inherit=True)).imports
 
 
 def _spec_of(top: str) -> ModuleSpec | None:

@@ -11,7 +11,8 @@ import io
 import pickle
 from collections import ChainMap
 from collections.abc import Callable
-from types import FunctionType
+from functools import cached_property
+from types import CellType, FunctionType
 from typing import Any, ClassVar, Final
 
 import cloudpickle
@@ -34,11 +35,23 @@ class Pickler(ByValuePickler):
         if type(obj) is type and obj.__module__ == _PRIVATE_PATHLIB:
             return getattr, (importlib.import_module("pathlib"), obj.__name__)
         try:
-            return super().reducer_override(obj)
+            reduced = super().reducer_override(obj)
         except Exception:  # cloudpickle reads a function's annotations, which may raise since Python 3.14
             if type(obj) is not FunctionType or (readable := with_readable_annotations(obj)) is obj:
                 raise
-        return super().reducer_override(readable)
+            reduced = super().reducer_override(readable)
+        if type(obj) is not FunctionType or not obj.__closure__ or reduced is NotImplemented:
+            return reduced
+        # cloudpickle gives each function its own empty cells, so closures would not share their variables.
+        make, (*arguments, empty), *rest = reduced
+        pairs = zip(obj.__closure__, empty, strict=True)
+        cells = tuple(self._cells.setdefault(id(pair[0]), pair)[1] for pair in pairs)
+        return make, (*arguments, cells), *rest
+
+    @cached_property
+    def _cells(self) -> dict[int, tuple[CellType, CellType]]:
+        """By id: each cell that was met, and the empty one that stands for it in the pickle."""
+        return {}
 
 
 def dumps(obj: Any) -> bytes:

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.session import Session
 from ray_sched.client.uploads.registration import Registration
+from ray_sched.code.byte_code import assigned_cells
 from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import is_async, is_generator
 from ray_sched.pickling import by_value
@@ -76,6 +77,8 @@ class Closures:
         captured = Captured(template)
         if not captured.is_constant or is_async(function) or is_generator(function):
             return None
+        if type(function) is FunctionType and _shares_variable(function, captured.functions):
+            return None
         registration = Registration(
             self._session, template, None, lambda made: plain(partial(call, made)), captured
         )
@@ -99,6 +102,13 @@ def _parts_of(function: Any) -> tuple[tuple[Any, ...], list[Any]] | None:
     values = [each for each, known in zip(contents, code, strict=True) if known is None]
     key = id(function.__code__), id(function.__globals__), function.__qualname__, code
     return key, [*values, *(function.__defaults__ or ())]
+
+
+def _shares_variable(function: FunctionType, others: list[FunctionType]) -> bool:
+    """Return whether other closures have a variable of this one, and any of them assigns to it."""
+    shared = {id(cell) for each in others for cell in each.__closure__ or ()}
+    shared.intersection_update(map(id, function.__closure__ or ()))
+    return bool(shared and shared & assigned_cells([function, *others]))
 
 
 def _is_small(values: list[Any]) -> bool:

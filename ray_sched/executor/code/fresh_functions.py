@@ -6,7 +6,8 @@ a copy of these. Large arrays share their memory with the copy until one of them
 
 What exists once in a process stays from call to call: modules, classes, global variables, and results that
 `functools.cache` keeps. So do default values that are global variables, sentinels, and memmaps
-that write to their files. A function with `setup` keeps everything.
+that write to their files, and `nonlocal` variables that a class or a global function has, too.
+A function with `setup` keeps everything.
 
 All copies share the large containers that the code only reads (`read_only.py`). If the other objects have
 more than `MAX_BYTES` besides arrays, they may take long to load. So the next call uses the same copy again,
@@ -15,7 +16,6 @@ if its pickle shows that it has not changed.
 
 from __future__ import annotations
 
-import dis
 import functools
 import inspect
 import io
@@ -28,11 +28,11 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from itertools import chain
 from types import (
     AsyncGeneratorType,
     BuiltinFunctionType,
     CellType,
-    CodeType,
     CoroutineType,
     FunctionType,
     GeneratorType,
@@ -43,7 +43,8 @@ from types import (
 from typing import Any, Final
 
 from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of, write_at
-from ray_sched.code.captured import CACHED, CONSTANTS, is_code, is_imported
+from ray_sched.code.byte_code import assigned_cells, codes_in
+from ray_sched.code.captured import ACCESSORS, CACHED, CONSTANTS, is_code, is_imported, parts_of
 from ray_sched.code.served import Served
 from ray_sched.executor.code.read_only import read_only_containers
 from ray_sched.pickling import from_script, installed_variable, take_if_large
@@ -57,7 +58,6 @@ _NOT_CHANGED: Final = frozenset(
     (int, float, complex, str, bytes, bool, type(None), type(...), tuple, frozenset)
 ).union((BuiltinFunctionType, CellType, FunctionType, MethodType, functools.partial))
 """Types of objects that calls cannot change. They may contain some that calls can change."""
-_ASSIGN: Final = ("STORE_DEREF", "DELETE_DEREF")
 
 
 def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -65,12 +65,13 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
 
     This is the same function if it carries nothing that can be changed, or cannot be copied.
     """
-    body, buffers = io.BytesIO(), list[memoryview]()
-    pickler = _CopyPickler(body, 5, buffer_callback=functools.partial(take_if_large, buffers))
+    shared: Collection[int] = ()
     try:
         with suppress(Exception):  # an object may raise anything when it is inspected
-            pickler.shared = read_only_containers(function, _ids_within)
-        pickler.dump(function)
+            shared = read_only_containers(function, _ids_within)
+        pickler, body, buffers = _dumped(function, shared)
+        if pickler.can_change and (cells := _cells_that_stay(pickler.functions, pickler.kept)):
+            pickler, body, buffers = _dumped(function, {*shared, *cells})
         if not pickler.can_change:
             return function
         content, kept, memory = body.getvalue(), pickler.kept, _Memory(buffers)
@@ -90,6 +91,14 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
     with suppress(ValueError, TypeError):  # some functions have no signature
         call.__signature__ = read_signature(function)  # type: ignore[attr-defined]
     return call
+
+
+def _dumped(function: Any, shared: Collection[int]) -> tuple[_CopyPickler, io.BytesIO, list[memoryview]]:
+    body, buffers = io.BytesIO(), list[memoryview]()
+    pickler = _CopyPickler(body, 5, buffer_callback=functools.partial(take_if_large, buffers))
+    pickler.shared = shared
+    pickler.dump(function)
+    return pickler, body, buffers
 
 
 def _ids_within(objects: list[Any]) -> Collection[int]:
@@ -178,7 +187,7 @@ class _Parts(pickle.Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is FunctionType:
-            self.can_change |= _assigns(obj.__code__, frozenset(obj.__code__.co_freevars))
+            self.can_change |= bool(assigned_cells([obj]))
             shared = _Kept(
                 (obj.__code__, obj.__globals__, obj.__name__, obj.__qualname__, obj in from_script)
             )
@@ -210,10 +219,14 @@ class _CopyPickler(_Parts):
         self.kept: list[object] = []
         """What all copies share. The pickle has their positions."""
         self.shared: Collection[int] = ()
-        """The ids of the containers that no call changes."""
+        """The ids of the containers that no call changes, and of the cells that stay."""
+        self.functions: list[FunctionType] = []
+        """The functions that are copied."""
         self._shares_bytes = True
 
     def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is FunctionType:
+            self.functions.append(obj)
         # Subclasses and arrays of dates are pickled with a state instead of a buffer. NumPy uses the `bytes`
         # in that state as the array's writable memory, so each copy needs its own.
         if issubclass(type(obj), arrays.classes()) and len(obj.__reduce_ex__(5)) > 2:
@@ -278,17 +291,28 @@ def _stays(obj: Any) -> bool:
     )
 
 
-@functools.lru_cache(maxsize=1000)
-def _assigns(code: CodeType, names: frozenset[str]) -> bool:
-    """Return whether a function assigns to these variables of enclosing functions."""
-    return bool(names) and (
-        any(each.opname in _ASSIGN and each.argval in names for each in dis.get_instructions(code))
-        or any(
-            _assigns(inner, names.intersection(inner.co_freevars))
-            for inner in code.co_consts
-            if isinstance(inner, CodeType)
-        )
-    )
+def _cells_that_stay(copied: list[FunctionType], kept: list[object]) -> set[int]:
+    """Return the ids of the `nonlocal` variables that copied functions share with global code or classes."""
+    if not (cells := {id(cell) for each in copied for cell in each.__closure__ or ()}):
+        return cells
+    left, seen = [*kept, *chain(*map(_globals_of, copied))], dict[int, Any]()
+    while left:
+        if id(each := left.pop()) in seen:
+            continue
+        seen[id(each)] = each
+        if type(each) is FunctionType:
+            left += () if is_imported(each) else [*parts_of(each).values(), *_globals_of(each)]
+        elif issubclass(type(each), type):
+            left += [*each.__bases__, *vars(each).values()] if is_own(str(each.__module__)) else ()
+        elif type(each) in (CACHED, MethodType, classmethod, staticmethod, property, functools.partial):
+            left += [getattr(each, name, None) for name in ("__wrapped__", *ACCESSORS)]
+    staying = [each for each in seen.values() if type(each) is FunctionType]
+    cells.intersection_update(id(cell) for each in staying for cell in each.__closure__ or ())
+    return cells and cells & assigned_cells([*copied, *staying])
+
+
+def _globals_of(function: FunctionType) -> list[Any]:
+    return [function.__globals__.get(name) for code in codes_in(function.__code__) for name in code.co_names]
 
 
 def _items(named: dict[str, Any] | None) -> tuple[tuple[str, Any], ...]:
