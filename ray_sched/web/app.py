@@ -249,10 +249,14 @@ class _Pages:
 
     async def cancel_call(self, request: Request) -> Response:
         call_id = request.path_params["id"]
+        force = request.query_params.get("force", "true")
+        if force not in ("true", "false"):
+            raise ProblemError(422, f"force must be true or false, got {force[:100]!r}")
         state = await self._state(call_id)
         if state["state"] in _OPEN:
             ended = await self._end_of(call_id)
-            await self._calls.cancel(call_id)
+            if not await self._calls.cancel(call_id, force == "true") and force == "false":
+                raise ProblemError(409, "the call is no longer waiting, so it was not cancelled")
             await is_set(ended, _CANCEL_S)
             state = await self._state(call_id)
         return _state_response(state)

@@ -262,10 +262,10 @@ class HttpCalls:
         except BadMessageError:  # a set
             return cb.Value()
 
-    async def cancel(self, call_id: str) -> None:
-        """Cancel a call, also one that runs. Raises ProblemError."""
+    async def cancel(self, call_id: str, force: bool) -> bool:
+        """Cancel a call, with `force` also one that runs. Return whether it waited. Raises ProblemError."""
         holder = await _in_thread(self._router.holder_of, call_id, _REQUEST_S)
-        await _in_thread(holder.futures.cancel, call_id, True, _REQUEST_S)
+        return await _in_thread(holder.futures.cancel, call_id, force, _REQUEST_S)
 
     async def delete_dag(self, name: str) -> None:
         """Delete a DAG. Raises ProblemError."""

@@ -187,14 +187,19 @@ def describe(functions: Mapping[str, Signature], dags: Mapping[str, Any]) -> dic
         "required": True,
         "schema": {"type": "string", "minLength": 1},
     }
+    force = {
+        "name": "force",
+        "in": "query",
+        "description": "If false, a running call continues, and the status is 409",
+        "schema": {"type": "boolean", "default": True},
+    }
     paths["/calls/{id}"] = {
         "parameters": [id_parameter],
         "get": _operation(
             "Get the state of a call, and its result", "calls", {"200": _json("The call", _STATE)}
         ),
-        "delete": _operation(
-            "Cancel a call, even a running one", "calls", {"200": _json("The call", _STATE)}
-        ),
+        "delete": _operation("Cancel a call, even a running one", "calls", {"200": _json("The call", _STATE)})
+        | {"parameters": [force]},
     }
     events = {"description": "One event for each change of state", "content": {EVENTS: {}}}
     last_seen = {"description": "The header `Last-Event-ID` names the last event"}

@@ -1,6 +1,7 @@
 import type { ComponentChildren } from "preact";
-import { useState } from "preact/hooks";
+import { useContext, useState } from "preact/hooks";
 import type { Problem } from "./connection";
+import { IsGone } from "./live_list";
 
 interface Props {
   /** Several buttons have the same text. This is what screen readers add to it. */
@@ -14,7 +15,8 @@ interface Props {
 export function ActionButton({ of, act, isEnabled = true, children }: Props) {
   const [problem, setProblem] = useState<Problem>();
   const [isBusy, setIsBusy] = useState(false);
-  const isReady = isEnabled && !isBusy;
+  const isGone = useContext(IsGone);
+  const isReady = isEnabled && !isBusy && !isGone;
   const onClick = async ({ currentTarget, detail: clicks }: { currentTarget: HTMLElement; detail: number }) => {
     if (clicks) currentTarget.blur(); // the focus would hold the list after the pointer has left
     if (!isReady || clicks > 1) return;

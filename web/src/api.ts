@@ -215,7 +215,9 @@ export interface Schedule {
   skipped_at: number;
 }
 
-export const cancel = (id: string) => act("DELETE", `calls/${encodeURIComponent(id)}`);
+/** A call that is shown as waiting may have started since. Then it goes on. */
+export const cancel = ({ id, state }: Pick<Call, "id" | "state">) =>
+  act("DELETE", `calls/${encodeURIComponent(id)}?force=${state !== "waiting"}`);
 
 export const retry = (id: string) => act("POST", `calls/${encodeURIComponent(id)}/retry`);
 

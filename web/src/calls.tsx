@@ -1,10 +1,11 @@
+import { useContext } from "preact/hooks";
 import { ActionButton } from "./action_button";
 import { type Call, type CallDetails, type Live, type Step, cancel, isOpen, retry, runNow } from "./api";
 import { type Attempt, attemptsOf, length } from "./attempts";
 import { serverTime, usePolled } from "./connection";
 import { counted, duration, exactMoment, moment, tickStep } from "./format";
-import { LiveList } from "./live_list";
-import { ProblemBox } from "./problem";
+import { IsGone, LiveList } from "./live_list";
+import { ProblemBox, ReadProblem } from "./problem";
 import { ProgressBar } from "./progress";
 import { linkToCall, queryOf, replaceQuery } from "./route";
 import { Waiting } from "./waiting";
@@ -50,7 +51,7 @@ export function CallTable({ limit, ...wanted }: Wanted) {
   );
   return (
     <>
-      {problem && <ProblemBox {...problem} />}
+      {problem && <ReadProblem {...problem} />}
       {!data && !problem && <Loading />}
       {data && (
         <LiveList
@@ -98,11 +99,14 @@ const Block = ({ call }: { call: Call }) =>
 
 const SIGNS = { waiting: "◷", running: "▶", done: "✓", failed: "✕", cancelled: "⊘", "handed over": "→" };
 
-export const State = ({ of }: { of: Call["state"] }) => (
-  <span class={`state ${of}`}>
-    <span aria-hidden="true">{SIGNS[of]}</span> {of}
-  </span>
-);
+export function State({ of }: { of: Call["state"] }) {
+  if (useContext(IsGone)) return <span class="state">not listed</span>;
+  return (
+    <span class={`state ${of}`}>
+      <span aria-hidden="true">{SIGNS[of]}</span> {of}
+    </span>
+  );
+}
 
 /** Nothing during the first attempt, and if it was the only one. */
 function Attempts({ call: { state, attempts, next_attempt_at, waits_for } }: { call: Call }) {
@@ -112,8 +116,8 @@ function Attempts({ call: { state, attempts, next_attempt_at, waits_for } }: { c
   return attempts > 0 ? <small class="muted">{`attempt ${attempts + 1} ${when}`}</small> : null;
 }
 
-export const CancelButton = ({ call }: { call: Pick<Call, "id" | "name"> }) => (
-  <ActionButton of={call.name} act={() => cancel(call.id)}>
+export const CancelButton = ({ call }: { call: Pick<Call, "id" | "name" | "state"> }) => (
+  <ActionButton of={call.name} act={() => cancel(call)}>
     Cancel
   </ActionButton>
 );
@@ -142,7 +146,7 @@ export function CallPage({ id }: { id: string }) {
     </p>
   );
   if (!call && problem?.status === 404 && attempts.length) return [back, <OldCall id={id} attempts={attempts} />];
-  if (!call) return problem ? [back, <ProblemBox {...problem} />] : [back, <Loading />];
+  if (!call) return problem ? [back, <ReadProblem {...problem} />] : [back, <Loading />];
   // The executor may have forgotten a slow item of a map, which the timeline still has.
   const given = call.arguments || attempts.at(-1)?.arguments;
   const forgotten = call.ran_ms === null ? attempts.map(stepOf) : [];

@@ -5,7 +5,7 @@ import { usePolled } from "./connection";
 import { duration, moment, number } from "./format";
 import { JobTable } from "./jobs";
 import { LiveList } from "./live_list";
-import { Errors, ProblemBox } from "./problem";
+import { Errors, ReadProblem } from "./problem";
 import { queryOf, replaceQuery } from "./route";
 
 const SPANS = { "1 hour": "60", "12 hours": "720", "24 hours": "1440", "7 days": "10080" };
@@ -39,7 +39,7 @@ export function HistoryPage({ name, query }: { name: string; query: URLSearchPar
           </button>
         ))}
       </fieldset>
-      {problem && <ProblemBox {...problem} />}
+      {problem && <ReadProblem {...problem} />}
       {data && source === path ? <Report history={data} name={name} /> : !problem && <Loading />}
     </>
   );

@@ -6,7 +6,7 @@ import { moment } from "./format";
 import { type Filter, FilterForm, filterIn, linkTo } from "./job_filter";
 import { LiveList } from "./live_list";
 import { ALL_JOBS, PauseButton, PauseTable } from "./pauses";
-import { ProblemBox } from "./problem";
+import { ReadProblem } from "./problem";
 import { ProgressBar } from "./progress";
 import { linkToCall, queryOf } from "./route";
 
@@ -65,7 +65,7 @@ export function JobTable({ filter, page = "" }: { filter: Filter; page?: string 
   const { data, problem } = usePolled<JobPage>(`api/jobs?${queryOf({ ...filter, page })}`);
   return (
     <>
-      {problem && <ProblemBox {...problem} />}
+      {problem && <ReadProblem {...problem} />}
       {!data && !problem && <Loading />}
       {data && (
         <LiveList

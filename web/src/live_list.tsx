@@ -2,14 +2,18 @@
  * A table whose rows change by themselves.
  *
  * A click must reach the row at which the user has aimed. So while the pointer or the focus is in the list, it
- * keeps its rows and their order. Only their cells change.
+ * keeps its rows and their order. Only their cells change. A row that has left the list keeps its place, but gets no
+ * more news: it is struck out, has no state, and its buttons do nothing.
  */
 
-import type { ComponentChildren } from "preact";
+import { type ComponentChildren, createContext } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 
 /** The heading of a column, and its classes. The column of the buttons has no heading. */
 export type Column = [heading: string, classes?: string];
+
+/** Whether the surrounding row has left its list. */
+export const IsGone = createContext(false);
 
 interface Props<Row> {
   /** With a title, the list is a section. */
@@ -51,9 +55,11 @@ export function LiveList<Row>({ title, note, columns, rows, keyOf, cells, classe
         <tbody>
           {shown.current.map((row) => (
             <tr key={keyOf(row)} class={latest.has(keyOf(row)) ? undefined : "gone"}>
-              {cells(row).map((cell, column) => (
-                <td class={columns[column]![1]}>{cell}</td>
-              ))}
+              <IsGone.Provider value={!latest.has(keyOf(row))}>
+                {cells(row).map((cell, column) => (
+                  <td class={columns[column]![1]}>{cell}</td>
+                ))}
+              </IsGone.Provider>
             </tr>
           ))}
         </tbody>

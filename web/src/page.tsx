@@ -9,7 +9,7 @@ import { JobsPage } from "./jobs";
 import { useLive } from "./live";
 import { useStillRow } from "./live_list";
 import { Overview } from "./overview";
-import { ProblemBox } from "./problem";
+import { HasOutage, ProblemBox } from "./problem";
 import { useRoute } from "./route";
 import { TimelinePage } from "./timeline";
 
@@ -47,7 +47,7 @@ function App() {
   }, [kind, name, query.get("page")]);
 
   return (
-    <>
+    <HasOutage.Provider value={!!problem}>
       <header class="bar">
         <a class="logo" href="#/">
           <img src="static/icon.svg" alt="" width="24" height="24" /> ray_sched
@@ -80,7 +80,7 @@ function App() {
         {live && kind === "jobs" && <JobsPage live={live} query={query} />}
         {live && kind === "history" && <HistoryPage name={name} query={query} />}
       </main>
-    </>
+    </HasOutage.Provider>
   );
 }
 

@@ -258,7 +258,7 @@ class Handler(BaseHTTPRequestHandler):
         )
 
     def do_DELETE(self) -> None:
-        _, kind, name = self.path.split("/")
+        _, kind, name = self.path.partition("?")[0].split("/")
         if kind == "dags":
             self.group.dags.remove(unquote(name))
         else:

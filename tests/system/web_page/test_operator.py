@@ -91,6 +91,64 @@ def test_rows_stay_under_the_pointer_and_the_focus(page: Page, client: Client) -
     expect(rows.first).to_contain_text(later[-1])
 
 
+def wait_for(gate: Path) -> str:
+    while not gate.exists():
+        time.sleep(0.05)
+    return "finished"
+
+
+def test_a_held_row_that_has_left_the_list_has_no_state_and_no_actions(
+    page: Page, client: Client, tmp_path: Path
+) -> None:
+    job = client.function(wait_for).options(delay_s=3600).enqueue(tmp_path / "gate")
+    go_to(page, "#/jobs?state=waiting")
+    row = page.get_by_role("row", name=job.id)
+    row.get_by_role("button", name="Cancel").hover()
+    client.run_now(job.id)
+    try:
+        expect(row.locator(".state")).to_have_text("not listed")
+        expect(row.get_by_role("button", disabled=True)).to_have_count(2)
+        page.mouse.down()
+        page.mouse.up()
+    finally:
+        (tmp_path / "gate").touch()
+    assert job.result(WAIT_S) == "finished"
+
+
+def test_cancel_spares_a_running_job_that_is_shown_as_waiting(
+    page: Page, client: Client, tmp_path: Path
+) -> None:
+    job = client.function(wait_for).options(delay_s=3600).enqueue(tmp_path / "gate")
+    outdated = page.evaluate("fetch('api/jobs').then(r => r.json())")
+    page.route(re.compile(r"api/jobs\?"), lambda route: route.fulfill(json=outdated))
+    open_tab(page, "Jobs")
+    row = page.get_by_role("row", name=job.id)
+    client.run_now(job.id)
+    try:
+        eventually(lambda: client.jobs(state="running"), "the job runs")
+        row.get_by_role("button", name="Cancel").click()
+        expect(row.get_by_role("alert")).to_contain_text("no longer waiting")
+        assert (
+            page.evaluate(f"fetch('calls/{job.id}?force=no', {{method: 'DELETE'}}).then(r => r.status)")
+            == 422
+        )
+        page.unroute_all()
+        expect(row.locator(".state")).to_contain_text("running")
+        row.get_by_role("button", name="Cancel").click()
+        expect(row.locator(".state")).to_contain_text("cancelled")
+    finally:
+        (tmp_path / "gate").touch()
+
+
+def test_an_outage_is_reported_once(page: Page, running: Restartable) -> None:
+    open_tab(page, "Jobs")
+    running.group.stop()
+    expect(status(page)).to_contain_text("no connection")
+    for _ in range(2):  # the second request shows that the page has handled the first failure
+        page.wait_for_event("requestfailed", lambda request: "api/jobs?" in request.url)
+    expect(page.get_by_role("alert")).to_have_count(1)
+
+
 def test_twenty_tabs_work(browser: Browser, address: str, client: Client) -> None:
     with browser.new_context() as context:  # its tabs share six connections
         context.set_default_timeout(1000 * WAIT_S)
