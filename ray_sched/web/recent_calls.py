@@ -93,6 +93,8 @@ def _details(view: GroupView) -> tuple[Mapping[str, Runs], dict[str, str]]:
 
 
 def _row(call: CallReport, runs: Runs, arguments: Mapping[str, str]) -> dict[str, Any]:
+    # A job that was read from the disk has no executors in its report.
+    ran_on = dict.fromkeys(address for address, _ in (runs if call.is_dag else runs[-1:]))
     return {
         "id": call.id,
         "name": title(call.name),
@@ -102,7 +104,7 @@ def _row(call: CallReport, runs: Runs, arguments: Mapping[str, str]) -> dict[str
         "came_at": call.came_at,
         "waited_ms": round(_waited_s(call, runs) * 1000, 3),
         "ran_ms": round(_ran_s(runs) * 1000, 3) if runs else None,
-        "executor": ", ".join(call.executors),
+        "executor": ", ".join(call.executors or ran_on),
         "error": call.error,
         "attempts": call.attempts,
         "waits_for": call.waits_for,
