@@ -295,7 +295,7 @@ class TestGroup:
         if not self._group.config.kvs.path:  # the stop would log these jobs as failures
             self._cancel_waiting_jobs()
         elif not was_held:  # the pause of `settle` would stay in the store
-            self._ask(names.INGRESS, "drain")
+            self._ask(names.INGRESS, "drain_within", 0.0)
             self.client.resume(ALL_JOBS)
         for client in _clients_of(self.host):
             client.close()

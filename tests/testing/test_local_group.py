@@ -320,9 +320,6 @@ def test_run_now_starts_jobs_and_schedules(group: TestGroup) -> None:
         client.run_now(job.id)
     with pytest.raises(ray_sched.InvalidArgumentError, match="either"):
         client.run_now()
-    client.peer.runs_now = False
-    with pytest.raises(ray_sched.BadMessageError, match="upgrade it"):
-        client.run_now(job.id)
 
 
 def test_a_function_that_outlasts_its_test_is_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from ray_sched.core.executors.cached_keys import FIRST_BYTES_PER_S
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.values.blob_names import blob_name
 from ray_sched.core.values.blobs import AWAY_S
@@ -13,7 +14,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from tests.world.group import Group
 from tests.world.messages import CLIENT
 
-SIZE = 50_000_000
+SIZE = int(FIRST_BYTES_PER_S)
 
 
 def ip(tid: int) -> str:

@@ -413,7 +413,7 @@ def test_why_names_the_unread_results_and_their_reader() -> None:
     report = one_call(group.owner, "load 19", group.now)
     assert report is not None and report.state == "waiting"
     assert report.waits_for == (
-        "memory: 5 large results with 250.0 MB are unread behind call step 0 of step (scheduler.unread_bytes)"
+        "memory: 5 large results with 625.0 MB are unread behind call step 0 of step (scheduler.unread_bytes)"
     )
 
 
