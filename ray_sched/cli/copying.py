@@ -21,13 +21,15 @@ def copy(source: str, store_keys: Sequence[str], host: str | None, keys: Path | 
 
     SOURCE is an Anna routing tier, or a group with the embedded store and without access keys. It is not
     modified. Without KEY, the command registers its functions, and creates the DAGs that a group has created
-    or taken over there. With KEY, it copies the values of these keys: Anna cannot list them.
+    or taken over there. With KEY, it copies the values, counters, sets and dictionaries of these keys: Anna
+    cannot list them. It unpickles the members of sets and the keys of dictionaries.
 
-    The command may be repeated. Apps, jobs and schedules are not copied.
+    A copy replaces what the group has under that name, even if that is newer. The command may be repeated.
+    Apps, jobs and schedules are not copied.
     """
+    from ray_sched.cli.store_copy import copy_catalog, copy_values
     from ray_sched.client.transport.addresses import local_ip_for
     from ray_sched.kvs.client import KvsClient
-    from ray_sched.scheduler.store_copy import copy_catalog, copy_values
 
     with connect_to(host, keys) as client, KvsClient(source, local_ip_for(source)) as store:
         if store_keys:

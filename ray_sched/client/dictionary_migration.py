@@ -22,12 +22,17 @@ MIGRATED: Final = "/~migrated"
 """The suffix of the store key that marks a dictionary as migrated."""
 
 
+def key_in_0_2(key: str, entry: Any) -> str:
+    """Return the store key of an entry before the migration."""
+    return f"{key}/{entry!r}"
+
+
 def migrate_dictionary(kvs: KvsClient, key: str, key_of: Callable[[Any], str]) -> None:
     """Move each entry to the store key that `key_of` returns. Several programs may do this at once."""
     mark = key + MIGRATED
     if kvs.existing([mark]) or not isinstance(members := kvs.get(key), SetLattice):
         return
-    places = {f"{key}/{entry!r}": key_of(entry) for entry in map(loads, members.values)}
+    places = {key_in_0_2(key, entry): key_of(entry) for entry in map(loads, members.values)}
     moves = {old: new for old, new in places.items() if old != new}
     stored = kvs.get_many({*moves, *moves.values()}) if moves else {}
     for old, new in moves.items():

@@ -20,20 +20,22 @@ from collections import Counter as Counts
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, ClassVar, Final
 
-from ray_sched.client.dictionary_migration import MIGRATED, migrate_dictionary
+from ray_sched.client.dictionary_migration import MIGRATED, key_in_0_2, migrate_dictionary
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.errors import BadMessageError, InvalidArgumentError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
 from ray_sched.kvs.objects import set_lattice
 from ray_sched.plain_numbers import plain_number
-from ray_sched.serialization.values import dumps, loads
-from ray_sched.wire.codec import check_name
+from ray_sched.serialization.values import dumps, from_value, loads
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import check_name, parse
 
 DIGIT_BITS: Final = 16
 """The entries of a clock have 32 bits. So a number is added in digits of 16 bits, each to its own entry."""
 HIGHEST: Final = 2**32 - 1
-HINT: Final = dumps("a counter: read it with client.counter(key).value")
+_HINT_TEXT: Final = "a counter: read it with client.counter(key).value"
+HINT: Final = dumps(_HINT_TEXT)
 """The value at a counter's store key, beside the clock."""
 GENERATIONS: Final = "/~generations"
 """The suffix of a counter's second store key."""
@@ -130,6 +132,34 @@ class State:
             self.kvs.remove(key + GENERATIONS)
             self.kvs.remove(key + _GENERATION_OF_0_7)
         return held is not None
+
+    def parts_of(self, key: str, held: Lattice | None) -> tuple[dict[str, Lattice], BadMessageError | None]:
+        """Read the further store keys of a counter or dictionary, without a migration.
+
+        Also returns the error of a member that does not load here, and whose entry is therefore unknown.
+        """
+        if is_counter(held):
+            found = self.kvs.get_many([key + GENERATIONS, key + _GENERATION_OF_0_7])
+            return {part: each for part, each in found.items() if each is not None}, None
+        if not isinstance(held, SetLattice):
+            return {}, None
+        entries, parts, error = SharedDict(self, key), {key + MIGRATED}, None
+        for member in held.values:
+            with contextlib.suppress(BadMessageError):  # only a set can have this member
+                value = parse(cb.Value, member)
+                try:
+                    entry = from_value(value)
+                except BadMessageError as not_loaded:
+                    error = not_loaded
+                else:
+                    parts.update((entries._key_of(entry), key_in_0_2(key, entry)))
+        found = self.kvs.get_many(parts)
+        return {part: each for part, each in found.items() if isinstance(each, LWW)}, error
+
+
+def is_counter(held: Lattice | None) -> bool:
+    """Return whether a lattice is a counter, and no other causal value."""
+    return isinstance(held, SingleCausal) and any(_HINT_TEXT.encode() in value for value in held.values)
 
 
 def _generations_in(held: Lattice | None) -> set[str]:

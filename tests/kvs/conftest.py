@@ -2,13 +2,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from typing import Any
 
 import pytest
 
+from ray_sched.client.state import State
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.lattices import LWW, Lattice
+from ray_sched.kvs.lattices import LWW, Lattice, SetLattice
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.serialization.values import dumps
 from tests.waiting import WAIT_S
 from tests.wire.fakes import Pusher
 
@@ -48,3 +51,12 @@ def read(store: Store, key: str) -> Lattice | None:
     """Return a value with its bytes, so that it outlives the store."""
     lattice = store.get(key)
     return LWW(lattice.timestamp, lattice.value) if isinstance(lattice, LWW) else lattice
+
+
+def state_of(client: KvsClient) -> State:
+    return State(client, lambda: pytest.fail("nothing is pickled here"))
+
+
+def write_as_version_0_2(client: KvsClient, key: Any, value: str) -> None:
+    client.put_bytes(f"dict/{key!r}", dumps(value))
+    client.put("dict", SetLattice(frozenset([dumps(key)])))

@@ -16,8 +16,9 @@ from ray_sched.client.dictionary_migration import MIGRATED
 from ray_sched.client.state import GENERATIONS, HINT, Counter, SharedDict, SharedSet, State
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.lattices import SetLattice, SingleCausal
+from ray_sched.kvs.lattices import SingleCausal
 from ray_sched.serialization.values import dumps
+from tests.kvs.conftest import state_of, write_as_version_0_2
 
 EQUAL = [
     ["a", np.str_("a")],
@@ -28,10 +29,6 @@ EQUAL = [
     [float("inf"), np.float64("inf")],
     [(1, ("a",)), (1.0, (np.str_("a"),))],
 ]
-
-
-def state_of(client: KvsClient) -> State:
-    return State(client, lambda: pytest.fail("nothing is pickled here"))
 
 
 def test_a_deleted_counter_starts_at_zero_for_all_its_writers(client: KvsClient) -> None:
@@ -124,11 +121,6 @@ def test_different_keys_stay_apart(client: KvsClient) -> None:
     assert {repr(key): value for key, value in entries.items()} == {text: text for text in expected.values()}
     with pytest.raises(BadMessageError, match="a key must be"):
         entries[[1]] = 1
-
-
-def write_as_version_0_2(client: KvsClient, key: Any, value: str) -> None:
-    client.put_bytes(f"dict/{key!r}", dumps(value))
-    client.put("dict", SetLattice(frozenset([dumps(key)])))
 
 
 OLD_KEYS = [(1.0, 1), (True, 1.0), (np.str_("a"), "a"), ((1.0, "a"), (1, "a")), (HTTPStatus.OK, 200)]

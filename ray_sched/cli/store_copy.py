@@ -1,4 +1,7 @@
-"""Copies the catalog, or single values, from another store into a running group. Nothing is unpickled."""
+"""Copies the catalog, or single values, from another store into a running group.
+
+Only the members of sets are unpickled, because they may name the entries of a dictionary.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,13 @@ from typing import NamedTuple
 
 from ray_sched.client.options import OF_FUNCTIONS
 from ray_sched.client.session import Session
+from ray_sched.client.state import State, is_counter
 from ray_sched.code.signatures import SIGNATURES
 from ray_sched.config import Config
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, is_private, private_functions_of
-from ray_sched.errors import KeyMissingError
+from ray_sched.errors import BadMessageError, LatticeMismatchError, RaySchedError
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.lattices import LWW
+from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.scheduler.catalog_store import CatalogStore
 from ray_sched.scheduler.catalog_versions import DAG, CatalogVersions
@@ -23,21 +27,62 @@ from ray_sched.wire.internal_pb2 import DagRecord, FunctionRecord
 
 
 def copy_values(source: KvsClient, target: KvsClient, keys: Collection[str]) -> None:
-    """Merge values into the target's, so that the later write of a key wins.
+    """Give keys of the target the values that they have in the source, whatever they held.
 
-    Raises KeyMissingError after it has copied the keys that exist, and the errors of both stores.
+    Raises the errors of both stores, or RaySchedError after it has copied the keys that it can.
     """
-    missing = []
+    origin, destination = State(source, lambda: None), State(target, lambda: None)
+    missing, failed = [], []
     for key in dict.fromkeys(keys):
-        lattice = source.get(key)
-        if lattice is None:
+        if (lattice := source.get(key)) is None:
             missing.append(key)
-        else:  # without the source's version
-            target.put(key, LWW(lattice.timestamp, lattice.value) if isinstance(lattice, LWW) else lattice)
+            continue
+        try:
+            _copy_value(origin, destination, key, lattice)
+        except (BadMessageError, LatticeMismatchError) as error:
+            failed.append(f"{key!r}: {error}")
+    problems = []
     if missing:
-        raise KeyMissingError(
-            f"the source lacks {len(missing)} of the keys, such as {missing[0]!r}; the others are copied"
-        )
+        problems.append(f"the source lacks {len(missing)} of the keys, such as {missing[0]!r}")
+    if failed:
+        problems.append(f"the copy is incomplete for {len(failed)} of the keys, such as {failed[0]}")
+    if problems:
+        raise RaySchedError("; ".join([*problems, "the others are copied"]))
+
+
+def _copy_value(source: State, target: State, key: str, lattice: Lattice) -> None:
+    held = target.kvs.get(key)
+    former_parts, _ = target.parts_of(key, held)
+    if held is not None and not _is_replaced(held, lattice):
+        target.kvs.remove(key)
+        if target.kvs.existing([key]):
+            raise LatticeMismatchError("the target holds another value, which Anna cannot delete")
+    elif is_counter(held):
+        former_parts = {}
+
+    # The target's writers remember their sums, so a counter gets the difference and keeps its own parts.
+    parts, error = ({}, None) if is_counter(lattice) else source.parts_of(key, lattice)
+    for part in former_parts.keys() - parts.keys():
+        target.kvs.remove(part)
+    if is_counter(lattice):
+        target.add(key, source.total(key) - target.total(key))
+        return
+    for each, value in {**parts, key: lattice}.items():
+        if isinstance(value, LWW):
+            target.kvs.put_bytes(each, value.value)
+        else:
+            target.kvs.put(each, value)
+    if error is not None:
+        raise BadMessageError(f"it is copied as a set, but would lack entries as a dictionary ({error})")
+
+
+def _is_replaced(held: Lattice, written: Lattice) -> bool:
+    """Return whether a key needs no removal to take a new value."""
+    if held.type != written.type or is_counter(held) != is_counter(written):
+        return False
+    if isinstance(written, LWW) or is_counter(written):
+        return True
+    return held.merge(written).serialize() == written.serialize()
 
 
 class Copied(NamedTuple):
