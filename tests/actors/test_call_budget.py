@@ -28,9 +28,9 @@ from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S
 
 MEASURED = {
-    "call": {"client": 2362, "ingress": 3743, "executor": 3231},
-    "chain": {"client": 2628, "ingress": 3843, "executor": 5906},
-    "job": {"client": 4177, "ingress": 6109, "executor": 3492},
+    "call": {"client": 2249, "ingress": 3743, "executor": 3071},
+    "chain": {"client": 2628, "ingress": 3843, "executor": 5417},
+    "job": {"client": 4177, "ingress": 6109, "executor": 3325},
 }
 """The instructions for one call, when calls come one after the other."""
 HEADROOM = 1.03

@@ -20,7 +20,6 @@ from ray_sched.errors import ExecutionError, KvsError, RaySchedError, TimedOutEr
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import CannotShareError
-from ray_sched.executor.code.script_module import handed_over, may_have_code
 from ray_sched.executor.run.invocation import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.state.loaded_objects import LoadedObjects
@@ -149,11 +148,7 @@ class ArgumentReader:
         return self._objects(message.values[:], request)
 
     def _read(self, request: RunRequest, spreads: bool) -> Prepared:
-        before, request.version = request.version, self._functions.version_of(request.function)
         try:
-            if request.given and may_have_code(request.given[0]):
-                with self._unlocked:
-                    request.given = (handed_over(request.given[0], before, request.version),)
             if request.is_cancelled or request.is_unread:
                 raise StoppedError(f"{CANCELLED} before it started")
             if request.given and not request.has_own_arguments():

@@ -22,7 +22,9 @@ from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import FunctionNotFoundError, InvalidArgumentError
 from ray_sched.executor.code.django_tasks import close_connections
+from ray_sched.executor.code.loaded_functions import Loaded
 from ray_sched.executor.code.program_modules import CannotShareError
+from ray_sched.executor.code.script_module import handed_over, may_have_code
 from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.process import call_changes
@@ -41,7 +43,6 @@ from ray_sched.executor.run.invocation import (
     WholeTuple,
     call,
     call_batch,
-    is_plain,
     served_of,
 )
 from ray_sched.executor.run.missing_keys import KeysMissingError
@@ -92,17 +93,18 @@ class FunctionRunner:
         """End a run, unless it is `STARTED` or has to wait. Return whether it is done."""
         if result is STARTED:
             return True
-        if type(result) is Failed and isinstance(result.error, KeysMissingError):
+        if type(result) is not Failed:
+            is_done = self._parts.endings.end(request, result, run_s, call_s)
+            self._parts.load.ran(request.function, run_s, now)
+            return is_done
+        if isinstance(result.error, KeysMissingError):
             if not request.missed_at:
                 request.missed_at = now
                 self._parts.history.request(request, "{} waits for the store key {}", result.error.keys[0])
             self._parts.missing_keys.wait(request, result.error.keys)
             return False
         is_done = self._parts.endings.end(request, result, run_s, call_s)
-        if type(result) is Failed:
-            self.count_failure(request, now)
-        else:
-            self._parts.load.ran(request.function, run_s, now)
+        self.count_failure(request, now)
         return is_done
 
     def count_failure(self, request: RunRequest, now: float) -> None:
@@ -113,8 +115,8 @@ class FunctionRunner:
         """Return the function's result for a request, a `Failed`, or `STARTED`."""
         parts, header = self._parts, request.header
         try:
-            function, library = self._load_function(request, running)
-            given = parts.argument_reader.read(request, not is_plain(function))
+            function, loaded = self._load_function(request, running)
+            given = parts.argument_reader.read(request, loaded.spreads)
             if header.as_json:
                 given = self._converted(request, given, running, is_of_dag=False)
         except CannotShareError:
@@ -128,7 +130,7 @@ class FunctionRunner:
         parts.prints.set_level(header.prints)
         if isinstance(given, Failed):
             return given
-        work = partial(self._call, request, function, library, given)
+        work = partial(self._call, request, function, loaded.library, given)
         if header.traceparent and not _runs_in_loop(request, function):
             work = partial(_in_span, request, work)
         if (header.threads or self.deployed_threads) and (threads := self.threads_of(request, function)) > 1:
@@ -156,9 +158,11 @@ class FunctionRunner:
         """Return what `_result` does for each request."""
         parts, first = self._parts, requests[0]
         try:
-            function, library = self._load_function(first, running)
+            function, loaded = self._load_function(first, running)
             if not _takes_batches(function, first):  # it was registered again without them
                 return [self._result_alone(request, running) for request in requests]
+            for request in requests:
+                request.version = loaded.version
             convert = partial(self._converted, running=running, is_of_dag=not served_of(function))
             prepared = [*map(convert, requests, parts.argument_reader.read_batch(requests))]
         except CannotShareError:
@@ -175,7 +179,7 @@ class FunctionRunner:
             for request, each in zip(requests, prepared, strict=True):
                 if self.shows_arguments and not isinstance(each, Failed):
                     parts.prints.note_arguments(request, in_short(function, *each, request.header.is_for_job))
-            return call_batch(function, library, prepared, [each.header.as_json for each in requests])
+            return call_batch(function, loaded.library, prepared, [each.header.as_json for each in requests])
 
     def _result_alone(self, request: RunRequest, running: RunningFunction) -> Any:
         try:
@@ -187,10 +191,11 @@ class FunctionRunner:
 
     def _load_function(
         self, request: RunRequest, running: RunningFunction
-    ) -> tuple[Callable[..., Any], object]:
-        """Return a request's function and its library, and give the process the request's settings."""
+    ) -> tuple[Callable[..., Any], Loaded]:
+        """Return a request's callable and its function, and give the process the request's settings."""
         parts, header = self._parts, request.header
-        parts.settings.use_cores(None)  # imports outlast the call, so they must not see its size
+        if parts.settings.cores:  # imports outlast the call, so they must not see its size
+            parts.settings.use_cores(None)
         is_shared = parts.load.waits or parts.async_calls.all
         if is_shared and not request.position:
             # All functions of a chain must be able to run here. Only now can it still go elsewhere.
@@ -198,9 +203,10 @@ class FunctionRunner:
                 with suppress(Exception):  # the error comes when it is this function's turn
                     parts.functions.get(name, code)
         try:
-            function = parts.functions.get(request.function, header.codes[request.position], header.body)
+            loaded = parts.functions.enter(request.function, header.codes[request.position], header.body)
         except (FunctionNotFoundError, MissingCodeError) as error:
             raise NotRegisteredError(str(error)) from error
+        function: Any = loaded.call
         if header.size is not None and _runs_in_loop(request, function):
             raise InvalidArgumentError(SIZE_OF_ASYNC)
         if is_shared:
@@ -209,7 +215,11 @@ class FunctionRunner:
         if header.num_cpus:
             running.cores = CallCores(header.num_cpus)
             parts.settings.use_cores(running.cores)
-        return function, parts.functions.library_of(request.function)
+        before, request.version = request.version, loaded.version
+        if before and (before.named or before.classes) and request.given and may_have_code(request.given[0]):
+            with parts.unlocked:
+                request.given = (handed_over(request.given[0], before, loaded.version),)
+        return function, loaded
 
     def _converted(
         self, request: RunRequest, given: Prepared, running: RunningFunction, *, is_of_dag: bool

@@ -44,6 +44,7 @@ from ray_sched.executor.code.loaded_functions import LoadError
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
 from ray_sched.executor.code.release import LoadedRelease
+from ray_sched.executor.code.script_module import check_overlap
 from ray_sched.executor.parts import DIED, Components
 from ray_sched.executor.process import call_changes, leftovers, previous_process
 from ray_sched.executor.run.block_runner import BlockRunner
@@ -400,13 +401,14 @@ class RunThread:
             is_done = False  # so that a status follows
         if self._events:
             self.handle_events()
-        # Cloudburst schedulers expect a status after each one-shot call. A call that waits frees capacity.
-        is_due = not is_done or (first.owner is None and not first.header.has_next)
-        is_idle = not self._ready and not parts.async_calls.starting  # a task reports at its first wait
         if parts.argument_reader.has_used:
             self._reports.status()
             parts.argument_reader.release()  # only now, because it takes time
-        elif is_due or is_idle:
+        elif (
+            not (self._ready or parts.async_calls.starting)  # a task reports at its first wait
+            or not is_done  # a call that waits frees capacity
+            or (first.owner is None and not first.header.has_next)  # as Cloudburst schedulers expect
+        ):
             self._reports.status()
         else:
             self._report_if_due()
@@ -433,9 +435,12 @@ class RunThread:
                 parts.notices.report_setup()
             try:
                 # An abandoned function is not in `all`, but may have left its cores.
-                is_alone = len(running.all) == 1 and not parts.settings.cores
-                is_item = first.header.is_plain_item and is_alone and not run.batched
-                if is_item and (of_items := self._blocks.function_of(first)) is not None:
+                if (
+                    first.header.is_plain_item
+                    and len(running.all) == 1
+                    and not (parts.settings.cores or run.batched)
+                    and (of_items := self._blocks.function_of(first)) is not None
+                ):
                     self._blocks.run(first, of_items, function, caller, partial(self._ends_block, run))
                     return True
                 ended = self._runner.run(run, function)
@@ -447,8 +452,7 @@ class RunThread:
                 if running.all or parts.settings.cores:
                     parts.settings.use_cores(running.cores)
             needs_recycling = self._release is not None and self._count_calls(self._release, run)
-            is_tracked_by_queue = first.owner is None or run.batched or not ended[0]
-            if is_tracked_by_queue:
+            if first.owner is None or run.batched or not ended[0]:  # the queue tracks it
                 self._handle(Finished(run, ended))
                 return all(ended)
             is_last = not self._ready or is_long or needs_recycling
@@ -546,7 +550,7 @@ class RunThread:
         with parts.lock:
             for request in () if for_reader else function.requests:
                 request.noted().has_waited = True
-            needs = None if programs is None else programs.state
+            needs, since = None if programs is None else programs.state, time.monotonic()
             if parts.stack.begin_wait(function, needs, for_reader=for_reader):
                 function.changes = parts.settings.begin_wait()
                 given = function, function.waits
@@ -563,6 +567,8 @@ class RunThread:
                     parts.receiver.wake()  # the thread that took over
                     self._restore_variables(function)
                     self._restore_changes(function)
+                    if function.requests and not function.is_abandoned:
+                        check_overlap(function.requests[0].version, since)
                     function.needs = function.needs if function.waiting_threads else None
                     parts.settings.use_cores(parts.stack.cores)
             parts.settings.enter_thread()

@@ -214,7 +214,11 @@ def fill_later():
     return factor * plugins.fill_once(rates)
 
 
-def right_or_warned(submit, factors):
+def fill_after_call():
+    return client.submit(lambda: plugins.fill_once(fees)).result() and plugins.fill_once(fees)
+
+
+def right_or_warned(name, submit, factors):
     global factor
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -222,11 +226,14 @@ def right_or_warned(submit, factors):
         for factor in factors:  # noqa: B007
             futures.append(submit())
         results = [each.exception() or each.result() for each in futures]
-    is_warned = any("move 'rates' into the module" in str(each.message) for each in caught)
+    is_warned = any(f"move {name!r} into the module" in str(each.message) for each in caught)
     assert is_warned or results == [3 * each for each in factors], results
 
 
-right_or_warned(client.function(fill_later, threads=8), range(6))
+fees = {}
+right_or_warned("rates", client.function(fill_later, threads=8), range(6))
+plugins.is_filled = None  # a change, so that executors forget that they have filled `rates`
+right_or_warned("fees", client.function(fill_after_call), [1] * 6)
 
 # %% the check for changes never stops
 stock = dict.fromkeys(range(5000), 0)
