@@ -342,14 +342,8 @@ def change_in_place(program, way):
     return output.splitlines(), errors
 
 
-@pytest.mark.parametrize("way", ["joblib", "submit", "map", "function"])
+@pytest.mark.parametrize("way", ["joblib", "submit", "map", "function", "only the argument"])
 def test_an_argument_does_not_undo_a_change_in_a_large_variable(program, way):
     results, warnings = change_in_place(program, way)
     assert results == ["0 0", "1 0", "1 2", "0 0"]
     assert "too large" not in warnings
-
-
-def test_a_change_in_a_large_variable_that_is_not_sent_gives_a_warning(program):
-    _, warnings = change_in_place(program, "only the argument")
-    assert "tables:weights is too large" in warnings
-    assert "tables:counts is too large" in warnings

@@ -117,7 +117,7 @@ def test_the_examples_of_a_page_run_in_their_order(names: dict[str, Any], group:
 
 
 def run_command(name: str, *arguments: str) -> None:
-    if name in ("up", "down", "logs", "backup", "restore"):  # these are for groups that `up` has started
+    if name in ("up", "down", "logs", "backup", "restore", "copy"):  # these need groups of their own
         arguments = (*arguments, "--help")
     if name == "sim":
         arguments = (*arguments, "--warm-up-s", "0", "--duration-s", "1")

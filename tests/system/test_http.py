@@ -208,8 +208,7 @@ def test_a_waiting_call_is_cancelled(http: httpx.Client) -> None:
     calls = [http.post("/functions/wait?wait=false", json=[3]) for _ in range(CONFIG.executor.count + 1)]
     paths = [f"/calls/{call.json()['id']}" for call in calls]
     assert http.get(paths[-1]).json()["state"] == "waiting"
-    events_of_call = http.get(f"/api{paths[-1]}").json()["events"]
-    assert any("is queued" in event["text"] for event in events_of_call)
+    assert any("is queued" in reason for reason in http.get(f"/api{paths[-1]}").json()["why"])
     http.delete(paths[-1])
     for state in events(http, f"{paths[-1]}/events"):
         last = state["state"]

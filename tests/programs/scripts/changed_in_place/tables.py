@@ -1,4 +1,4 @@
-"""Variables that are too large to be sent with an argument."""
+"""Variables that are too large to be sent inside a call."""
 
 import numpy as np
 
