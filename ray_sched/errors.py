@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import sys
 
-from ray_sched.plain_numbers import plain_number as _plain_number
-
 if sys.version_info >= (3, 11):
     _AnyTimeoutError = TimeoutError
 else:
@@ -147,7 +145,9 @@ class Retry(RaySchedError):
     after_s: float | None = None
 
     def __init__(self, reason: str = "", *, after_s: float | None = None) -> None:
-        after_s = _plain_number(after_s)
+        from ray_sched.plain_numbers import plain_number  # `import ray_sched` loads as little as it can
+
+        after_s = plain_number(after_s)
         is_number = isinstance(after_s, (int, float)) and not isinstance(after_s, bool)
         if after_s is not None and not (is_number and 0 <= after_s <= 1e9):
             raise InvalidArgumentError(f"after_s must be a number of seconds from 0 to 1e9, got {after_s!r}")
@@ -162,7 +162,9 @@ class HttpError(RaySchedError):
     """
 
     def __init__(self, status: int, detail: str = "") -> None:
-        if not isinstance(_plain_number(status), int) or not 400 <= status <= 599:
+        from ray_sched.plain_numbers import plain_number
+
+        if not isinstance(plain_number(status), int) or not 400 <= status <= 599:
             raise InvalidArgumentError(f"status must be an integer from 400 to 599, got {status!r}")
         self.status, self.detail = int(status), str(detail)
         super().__init__(self.status, self.detail)

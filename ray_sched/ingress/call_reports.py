@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import os
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -239,7 +238,8 @@ def timeline(
     extras = ["{}:{}".format(*address) for address in record.extras]
     memory = max((each.memory_bytes for each in executors.executors.values()), default=0)
     cpus = {each.name: executors.cpus_of(each.kind) for each in executors.executors.values()}
-    epoch = f"{os.getpid()}/{offset_s}"
+    record.first_read_at = record.first_read_at or now
+    epoch = f"{record.first_read_at}/{offset_s}"
     return Recorded(page, running, epoch, offset_s, joined, extras, memory, programs, cpus)
 
 

@@ -59,7 +59,7 @@ class DrainingIngress(StandIn):
     role = names.INGRESS
     running = 3
 
-    def drain(self) -> int:
+    def drain_within(self, left_s: float) -> int:
         """One call ends each time, and the first answer is an error."""
         self.running = max(0, self.running - 1)
         if self.running == 2:

@@ -65,6 +65,8 @@ class Timeline:
         """True if the next chunk should be made now."""
         self.extras: Final = BoundedDict[Address, None](MAX_EXTRAS)
         """The latest extra processes, whether or not they still exist."""
+        self.first_read_at = 0.0
+        """Tells this record from that of an earlier Ingress."""
         self._ended: list[Logged] = []
         self._unix_offset_s = 0.0
         self._plans = plans
