@@ -421,17 +421,8 @@ def test_an_argument_keeps_its_future_when_it_moves_into_the_message(machine: Ma
 
 
 @durable
-@pytest.mark.parametrize("copies", [1, 2], ids=["its file", "the store"])
-def test_the_argument_of_a_job_is_stored_and_read_from_the_nearest_place(
-    machine: Machine, copies: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if copies == 2:
-        monkeypatch.setattr(Reader, "_here", lambda *_: None)
-    results = []
-    moved = moved_by(lambda: results.append(machine.total.enqueue(VALUES).result(WAIT_S)))
-    assert results == [SIZE // 8] and len(machine.written) == 1
-    assert 0 < moved.in_all - copies * SIZE < OVERHEAD
-    eventually(lambda: not machine.given_keys(), "the argument is freed")
+def test_the_argument_of_a_job_goes_through_the_store(machine: Machine) -> None:
+    check_through_store(machine, lambda: machine.total.enqueue(VALUES).result(WAIT_S))
 
 
 @pytest.mark.parametrize("way", ["no files", "one connection"])

@@ -70,10 +70,9 @@ class ArgumentFiles:
         reuses = self.reuses and call == "plain"
         if not self.needs_store(call):
             return _REUSING if reuses else _SEPARATE
-        may_wait_for_store = running_loop() is None
-        is_kept = call == "idempotency key" or (call == "job" and may_wait_for_store)
-        if is_kept and self.in_files and self.access == "local":
+        if call == "idempotency key" and self.in_files and self.access == "local":
             return _BESIDE_STORE
+        may_wait_for_store = running_loop() is None
         return _FOR_STORE if reuses and may_wait_for_store else False
 
     def serve(self) -> None:

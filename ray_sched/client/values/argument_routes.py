@@ -46,7 +46,7 @@ Size = Literal["fits", "exceeds message", "exceeds store"]
 
 def choose_route(call: CallType, files: Files, store: Store, size: Size = "fits") -> ArgumentRoute:
     """Return the first route of a call's large arguments."""
-    if files != "none" and call != "job":
+    if files != "none":
         if call == "plain" or (call == "result key" and files != "remote"):
             return FILES
         if call == "idempotency key" and files == "linked":

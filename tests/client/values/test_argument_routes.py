@@ -31,9 +31,9 @@ idempotency key | none/remote/local   | none/later | fits            | message
 idempotency key | local               | now        | exceeds message | store
 idempotency key | local               | none/later | exceeds message | files
 idempotency key | local               | *          | exceeds store   | files
-job             | *                   | now        | *               | store
-job             | *                   | later      | *               | message, then store
-job             | *                   | none       | *               | message
+job             | *                   | now        | fits            | store
+job             | *                   | later      | fits            | message, then store
+job             | *                   | none       | fits            | message
 """
 """The call, its files, the store, its size, and the route."""
 
