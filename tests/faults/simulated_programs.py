@@ -87,7 +87,7 @@ class Reader(Items):
         self._program, self._future = program, future
         self._items: list[bytes] = []
         self._wake = lambda: program.after(0.0, self._read_all)
-        self.begin(stand_ins[1], stand_ins[0], lambda: None, lambda: None)
+        self.begin(stand_ins[1], stand_ins[0], lambda: None, lambda: None, lambda ref: None)
 
     def _read_all(self) -> None:
         future, items = self._future, self._items
