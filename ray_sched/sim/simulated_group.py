@@ -122,8 +122,8 @@ class SimulatedGroup:
         dags = {name: plan.names for name, plan in self._plans.items()}
         return status_message(dags, self.table.locations(), MAX_THREADS)
 
-    def on_gossip(self, message: internal_pb2.SchedulerStatus) -> None:
-        self.table.merge_locations(locations_in(message), self._clock.now)
+    def on_gossip(self, message: internal_pb2.SchedulerStatus, sender: str) -> None:
+        self.table.merge_locations(locations_in(message), self._clock.now, sender)
         for name in dags_in(message):
             if name not in self._plans:
                 self.create(self._stored_dags[name])

@@ -198,10 +198,10 @@ class World:
         self._clock.every(period_s, self._rng.random() * period_s, act)
 
     def _gossip(self, group: SimulatedGroup) -> None:
-        message = group.gossip()
+        message, sender = group.gossip(), str(self._groups.index(group))
         for peer in self._groups:
             if peer is not group:
-                self._clock.after(self._network_s, peer.on_gossip, message)
+                self._clock.after(self._network_s, peer.on_gossip, message, sender)
 
     def _read_cached_keys(self, group: SimulatedGroup) -> None:
         for ip in sorted(group.table.ips()):

@@ -31,9 +31,8 @@ def test_an_app_that_pins_ray_serves_after_an_upgrade_and_restarts_without_an_in
     (tmp_path / "store.db").write_bytes(gzip.decompress(stored))
     wheel = write_wheel(tmp_path, "flavour", "1")
     monkeypatch.setenv("WHEELS", str(tmp_path))
-    log, note = running_groups.log_file(ip), "Left out of the requirements: ray, ray-sched."
-    log.unlink(missing_ok=True)
     with running_group(ip, tmp_path) as group:
+        log, note = running_groups.log_file(ip), "Left out of the requirements: ray, ray-sched."
         check_job()
         eventually(lambda: log.read_text().count(note) == 1, details=log.read_text)
         deleted_by_down = Path(running_groups.only().folder)
