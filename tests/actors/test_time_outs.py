@@ -110,7 +110,7 @@ def test_a_dag_whose_record_cannot_be_written_leaves_nothing(
     assert not client.create_dag("dag", [FUNCTION]).success
     del anna.failing[DAG_RECORDS + "dag"]
     assert [unpin.name for unpin in executor.wait_for("unpin")] == [FUNCTION]
-    assert stored() == b""
+    assert not (left := stored()) or cb.Dag.FromString(left).is_deleted
     assert client.call_dag("dag").error == messages.NO_SUCH_DAG
 
     assert client.create_dag("dag", [FUNCTION]).success

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.code.test_variables import START, Machine, machine  # noqa: F401
+from tests.code.machine import START, Machine
 
 PAIR = """
 def pair():
@@ -125,7 +125,7 @@ for look in by_import, lambda: getattr(sys.modules[__name__], "X", 0), lambda: s
 
 
 @pytest.mark.parametrize("source", PROGRAMS.values(), ids=PROGRAMS)
-def test_program(machine: Machine, source: str) -> None:  # noqa: F811
+def test_program(machine: Machine, source: str) -> None:
     for name, text in MODULES.items():
         (machine.folder / name).parent.mkdir(exist_ok=True)
         (machine.folder / name).write_text(text)

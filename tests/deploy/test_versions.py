@@ -57,8 +57,8 @@ def test_no_image_repeats_the_version_of_the_package() -> None:
 
 def test_the_changelog_begins_with_the_version_of_the_package() -> None:
     (version,) = re.findall(r'^version = "(.*)"$', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
-    released = re.findall(r"^## ([\d.]+)(?: \([\d-]+\))?$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
-    assert released[0] == version
+    headings = re.findall(r"^## (\S+)(?: \([\d-]+\))?$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert headings[0] == ("Unreleased" if ".dev" in version else version)
 
 
 def test_the_pages_name_the_versions_of_ray_that_are_accepted() -> None:

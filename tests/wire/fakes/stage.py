@@ -125,7 +125,8 @@ class Stage:
             eventually(lambda: self.client.create_dag(dag, [function]).success, "the sentinel is known")
             sentinel.wait_for("pin")
             assert self.client.delete_dag(dag).success
-            sentinel.wait_for("unpin")
+            # With a peer, the unpin waits while an executor is silent, because that may run the peer's calls.
+            eventually(lambda: sentinel.received("unpin") or sentinel.report(), "the sentinel is unpinned")
             sentinel.report(running=False)
 
     def close(self) -> None:
