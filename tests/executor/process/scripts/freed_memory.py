@@ -22,6 +22,7 @@ def allocate_in_threads():
         together.wait()
         return len(blocks)
 
+    bytes([1]) * 1_500_000  # from now on, glibc takes such blocks from the threads' heaps
     before = resident_bytes("self")
     with ThreadPoolExecutor(8) as pool:
         assert sum(pool.map(allocate, range(8))) == 400
