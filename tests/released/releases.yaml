@@ -19,6 +19,8 @@
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
     it deploys a ZIP archive, as only a client of 0.3 did:
       - tests/apps/test_folders.py::test_the_archive_of_an_earlier_version_runs_and_can_be_returned_to
+    its fake executors are silent, and with a peer a deletion now waits for silent executors:
+      - tests/wire/test_management.py::test_a_dag_of_another_scheduler_is_called_on_its_executors
     it passes stored pins to an internal function, which the store's migration now drops:
       - tests/apps/test_requirements.py::test_requirements_extend_those_of_the_kind_within_our_bounds
     it gives Ray the result of an internal function, but Ray now gets only a lock:

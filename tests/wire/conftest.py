@@ -119,7 +119,7 @@ def local(request: pytest.FixtureRequest) -> Iterator[Scheduler]:
         yield started
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def cluster(request: pytest.FixtureRequest) -> Iterator[Scheduler]:
     ip = address_of_fake(request, "--target-mgmt")
     config = Config(host=new_address(), mgmt=ip, layout="wide").replace(**{"executor.count": 0})

@@ -55,23 +55,6 @@ def test_a_management_node_that_hangs_delays_nothing(
         later_peer.wait_for(where=lambda update: name in update.dags)
 
 
-def test_a_dag_of_another_scheduler_is_called_on_its_executors(cluster_stage: Stage, peer: FakePeer) -> None:
-    # Only the peer knows the executor and the function.
-    executor = cluster_stage.executor()
-    function, name = cluster_stage.name("function"), cluster_stage.dag_name()
-    body = dag(name, [function]).SerializeToString()
-    with closing(
-        AnnaClient(cluster_stage.client.connect(), cluster_stage.node(), cluster_stage.pusher)
-    ) as anna:
-        anna.put(name, m.LWW, m.LWWValue(timestamp=int(time.time() * 10), value=body))
-    assert cluster_stage.client.call_dag(name).error == m.NO_SUCH_DAG
-
-    peer.tell(cluster_stage.scheduler_ip, [name], [(function, executor.ip, executor.tid)])
-    eventually(lambda: cluster_stage.client.call_dag(name).success, "the peer's DAG is learned")
-    assert executor.wait_for("schedule")[0].target_function == function
-    assert cluster_stage.client.delete_dag(name).success
-
-
 def test_statistics_count_calls(cluster_stage: Stage, management: FakeManagement) -> None:
     [executor] = cluster_stage.executors(1)
     function = cluster_stage.function()
@@ -89,3 +72,21 @@ def test_statistics_count_calls(cluster_stage: Stage, management: FakeManagement
         return bool(dags) and sum(entry.call_count for entry in functions) == 3
 
     eventually(are_counted, "the calls are counted")
+
+
+def test_a_dag_of_another_scheduler_is_called_on_its_executors(cluster_stage: Stage, peer: FakePeer) -> None:
+    """This is the last test, because each deletion waits for the peer's calls from now on."""
+    # Only the peer knows the executor and the function.
+    executor = cluster_stage.executor()
+    function, name = cluster_stage.name("function"), cluster_stage.dag_name()
+    body = dag(name, [function]).SerializeToString()
+    with closing(
+        AnnaClient(cluster_stage.client.connect(), cluster_stage.node(), cluster_stage.pusher)
+    ) as anna:
+        anna.put(name, m.LWW, m.LWWValue(timestamp=int(time.time() * 10), value=body))
+    assert cluster_stage.client.call_dag(name).error == m.NO_SUCH_DAG
+
+    peer.tell(cluster_stage.scheduler_ip, [name], [(function, executor.ip, executor.tid)])
+    eventually(lambda: cluster_stage.client.call_dag(name).success, "the peer's DAG is learned")
+    assert executor.wait_for("schedule")[0].target_function == function
+    assert cluster_stage.client.delete_dag(name).success
