@@ -83,7 +83,9 @@ class DrainSearch:
                 case Ended() | Forgotten():
                     pass
                 case HandedOver(executors):
-                    if not header.to.address and GIVE_UP not in call.marks:
+                    # If all its executors have left, new pins would not help it, and only hold others.
+                    has_pins = any(each in self._executors for each in executors)
+                    if has_pins and not header.to.address and GIVE_UP not in call.marks:
                         self._keys[dag].append(header.key_of(call.id))
                         self._cloudburst_executors[dag].update(executors)
                 case Delayed(until) if until > now + LONGEST_DELAY_S:
