@@ -121,7 +121,7 @@ class Cluster(ExitStack):
         """Wait until the calls have their results. They must not have had another value before."""
         expected = [[call.expected] for call in calls]
         eventually(lambda: all(self.outcomes(calls)), "the calls end", details=lambda: self.outcomes(calls))
-        assert [[*dict.fromkeys(values)] for values in self.outcomes(calls)] == expected
+        assert [[*dict.fromkeys(values)] for values in self.outcomes(calls)] == expected, self.outcomes(calls)
 
 
 def create_dag(client: LegacyClient) -> m.GenericResponse:

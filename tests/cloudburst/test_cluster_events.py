@@ -37,6 +37,8 @@ class Schedulers:
         self.executors = cluster.old_executors(executors, *self.hosts)
         for group in self.groups:
             cluster.await_executors(group, self.executors)
+            updates = group.actors[names.INGRESS]._loop.calls.executors
+            eventually(lambda updates=updates: count == 1 or updates.has_peer(time.monotonic()), "gossip")
         self.clients = [cluster.client(host) for host in self.hosts]
         cluster.register(self.clients[0])
         if has_dag:

@@ -80,6 +80,9 @@ class Executor(StandIn):
         super().__init__(config)
         self.role = f"executor {tid}{' gpu' if kind == 'gpu' else ''}"
 
+    def drain(self) -> bool:
+        return False
+
 
 class Policy(StandIn):
     role = names.POLICY

@@ -84,7 +84,7 @@ class LoadError(RaySchedError):
 
 
 @dataclass(frozen=True)
-class Loaded:
+class LoadedFunction:
     body: bytes
     call: Callable[..., Any] | None
     """The callable; None until the function is needed."""
@@ -122,7 +122,7 @@ class Loaded:
         """Whether the items of a tuple are arguments of their own."""
         return self.call is not None and not is_plain(self.call)
 
-    def is_replaced_by(self, new: Loaded) -> bool:
+    def is_replaced_by(self, new: LoadedFunction) -> bool:
         """Return whether the program has changed a variable of this function before it sent another one."""
         if self.version is None or new.version is None or self.run != new.run or self.program is None:
             return False
@@ -159,8 +159,8 @@ class Functions:
         self._cloudburst_library = cloudburst_library
         self._programs = programs
         self._unpinned_limit = unpinned_limit
-        self._pinned: dict[str, Loaded] = {}
-        self._others: OrderedDict[str, Loaded] = OrderedDict()
+        self._pinned: dict[str, LoadedFunction] = {}
+        self._others: OrderedDict[str, LoadedFunction] = OrderedDict()
         self._removed = BoundedDict[str, None](MAX_UNPINNED)
         """The latest functions for which there was no capacity."""
         self._used_s: dict[str, float] = {}
@@ -187,7 +187,7 @@ class Functions:
         """Return the callable of the function that `enter` returns."""
         return cast(Callable[..., Any], self.enter(name, code, body).call)
 
-    def enter(self, name: str, code: int, body: bytes) -> Loaded:
+    def enter(self, name: str, code: int, body: bytes) -> LoadedFunction:
         """Return a function, and switch the process to its program.
 
         The function is loaded if it is missing, or older than the registration `code`. If the call has a
@@ -223,7 +223,7 @@ class Functions:
         self._used_s[loaded.run] = time.monotonic()
         return loaded
 
-    def _restarted(self, name: str, loaded: Loaded) -> Loaded:
+    def _restarted(self, name: str, loaded: LoadedFunction) -> LoadedFunction:
         """Load a function again whose state no longer fits. A class or a `setup` only gets its variables."""
         assert loaded.call is not None and loaded.version is not None
         served = served_of(loaded.call)
@@ -255,7 +255,7 @@ class Functions:
         """Read each function from the store key that `key_of` returns. No registration replaces it."""
         self._key_in_release = key_of
 
-    def _add_to_release(self, name: str, new: Loaded) -> None:
+    def _add_to_release(self, name: str, new: LoadedFunction) -> None:
         if (served := served_of(new.call)) is not None:
             for other in self._pinned.values():
                 served.share_setup(served_of(other.call))
@@ -272,7 +272,7 @@ class Functions:
         assert self._programs is not None
         for name, call in functions.items():
             is_usual = not hasattr(call, "is_async")
-            self._pinned[name] = Loaded(
+            self._pinned[name] = LoadedFunction(
                 b"", call, self._programs.current, LAST_CODE, self._library, is_usual=is_usual
             )
 
@@ -299,7 +299,7 @@ class Functions:
                 loaded.types[takes_batches] = types_of(loaded.call, _annotation_names(loaded), takes_batches)
         return loaded.types[takes_batches]
 
-    def _keep(self, name: str, new: Loaded) -> None:
+    def _keep(self, name: str, new: LoadedFunction) -> None:
         """Keep a function without a pin, and remove those for which there is no more capacity."""
         if name in self._removed:
             del self._removed[name]
@@ -326,7 +326,7 @@ class Functions:
             gc.collect()
             self._collect_at = time.monotonic() + (time.thread_time() - began_s) / COLLECTING_SHARE
 
-    def _remove_old_versions(self, new: Loaded) -> bool:
+    def _remove_old_versions(self, new: LoadedFunction) -> bool:
         """Remove the functions of earlier versions of a program's modules. Return whether there were any.
 
         The most recently used version stays, because its calls may still alternate with the new ones.
@@ -346,7 +346,7 @@ class Functions:
             del self._others[name]
         return bool(names)
 
-    def _remove_earlier_runs(self, new: Loaded) -> None:
+    def _remove_earlier_runs(self, new: LoadedFunction) -> None:
         """Free what earlier runs from the same folder have loaded, such as a model in a cache."""
         if not new.run or new.program is None:
             return
@@ -388,14 +388,14 @@ class Functions:
         self._set_pinned(name, loaded)
         self._others.pop(name, None)
 
-    def _set_pinned(self, name: str, loaded: Loaded) -> None:
+    def _set_pinned(self, name: str, loaded: LoadedFunction) -> None:
         self._pinned[name] = loaded
         stateless = {name: each for name, each in self._pinned.items() if each.is_stateless}
         self.on_stateless({name: max(each.code, each.checked_code) for name, each in stateless.items()})
 
-    def _load_pinned(self, name: str) -> Loaded:
+    def _load_pinned(self, name: str) -> LoadedFunction:
         body = self._stored(name)
-        put_off = Loaded(body, None, None, library=self._library)
+        put_off = LoadedFunction(body, None, None, library=self._library)
         with suppress(BadMessageError):  # loading reports it
             # The calls of a function with `setup` usually go to its release, so it must leave no trace here.
             if stored_value(body).setup:
@@ -425,7 +425,7 @@ class Functions:
         loaded = self._pinned.get(name) or self._others.get(name)
         return lines_at(loaded.lines if loaded else (), function, line)
 
-    def _renewed(self, name: str, loaded: Loaded | None, code: int) -> Loaded:
+    def _renewed(self, name: str, loaded: LoadedFunction | None, code: int) -> LoadedFunction:
         """Load a function that was registered again. If its body is the same, keep it with its state."""
         if loaded is not None and loaded.call is not None and loaded.code == UNCHECKED:
             loaded = replace(loaded, code=loaded.checked_code)
@@ -435,7 +435,7 @@ class Functions:
             loaded = self._load(name)
         return replace(loaded, code=code)
 
-    def _checked(self, name: str, loaded: Loaded) -> Loaded:
+    def _checked(self, name: str, loaded: LoadedFunction) -> LoadedFunction:
         """Return the stored version of a function. The loaded one stays if that fails, as in `reload`."""
         with suppress(RaySchedError):
             if (body := self._stored(name)) != loaded.body:
@@ -449,7 +449,7 @@ class Functions:
             if (loaded := functions.get(name)) is not None and loaded.code not in (UNCHECKED, LAST_CODE):
                 functions[name] = replace(loaded, code=UNCHECKED, checked_code=loaded.code)
 
-    def _is_current(self, name: str, loaded: Loaded) -> bool:
+    def _is_current(self, name: str, loaded: LoadedFunction) -> bool:
         lattice = self._read(FUNCTIONS + name)
         return lattice is not None and payload_of(lattice) == loaded.body
 
@@ -469,7 +469,7 @@ class Functions:
             raise FunctionNotFoundError(f"no function {name!r} is registered")
         return payload_of(lattice)
 
-    def _load(self, name: str, body: bytes = b"") -> Loaded:
+    def _load(self, name: str, body: bytes = b"") -> LoadedFunction:
         body = body or self._stored(name)
         try:
             return self._loaded_from(name, body)
@@ -496,7 +496,7 @@ class Functions:
             programs.current.settings.use_log_levels(value.log_levels)
         return programs.current
 
-    def _loaded_from(self, name: str, body: bytes) -> Loaded:
+    def _loaded_from(self, name: str, body: bytes) -> LoadedFunction:
         """Unpickle a function in its program."""
         value = stored_value(body)
         is_cloudburst = _is_cloudburst(value)
@@ -508,7 +508,7 @@ class Functions:
             program.variables.is_fixed = True
         made, version, variables = self._object_in(value, program, is_private=is_private(name))
         call = self._callable(made, library, is_cloudburst)
-        return Loaded(
+        return LoadedFunction(
             body,
             call,
             program,
@@ -588,12 +588,12 @@ class Functions:
         return made
 
 
-def _lacks_variables(loaded: Loaded) -> bool:
+def _lacks_variables(loaded: LoadedFunction) -> bool:
     assert loaded.variables is not None
     return loaded.program is not None and not loaded.program.variables.are_set(loaded.variables)
 
 
-def _annotation_names(loaded: Loaded) -> dict[str, Any]:
+def _annotation_names(loaded: LoadedFunction) -> dict[str, Any]:
     names = {}
     for name, pickled in loaded.annotation_names.items():
         with suppress(Exception), nesting.importing():  # its module may be missing here

@@ -22,7 +22,7 @@ from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import FunctionNotFoundError, InvalidArgumentError
 from ray_sched.executor.code.django_tasks import close_connections
-from ray_sched.executor.code.loaded_functions import Loaded
+from ray_sched.executor.code.loaded_functions import LoadedFunction
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.code.script_module import handed_over, may_have_code
 from ray_sched.executor.code.stored_code import MissingCodeError
@@ -191,7 +191,7 @@ class FunctionRunner:
 
     def _load_function(
         self, request: RunRequest, running: RunningFunction
-    ) -> tuple[Callable[..., Any], Loaded]:
+    ) -> tuple[Callable[..., Any], LoadedFunction]:
         """Return a request's callable and its function, and give the process the request's settings."""
         parts, header = self._parts, request.header
         if parts.settings.cores:  # imports outlast the call, so they must not see its size

@@ -106,7 +106,7 @@ class Payment(pydantic.BaseModel, strict=True):
             Payment(amount=Decimal("1.000000000000000001"), day=date(2030, 1, 2), share=0.5, note=0.5),
         ),
         (Payment, '{"amount": 1.5, "share": "1"}', None),
-        (Payment, '{"amount": 1.00000000000000000000000000001}', None),
+        (Payment, '{"amount": 1.00000000000000000000000001}', None),
         (Decimal, "1e" + "9" * 30, None),
     ],
 )
