@@ -162,7 +162,7 @@ class ValueCache:
                 value = self._fetch(key, answer) if may_be_cached[key] else self._kvs.get(key)
             if may_be_cached[key] and isinstance(value, LWW) and value.size >= LARGE_BYTES:
                 value = self._keep(key, value)
-            if value is not None:
+            if value is not None and (are_inputs or may_be_cached[key]):  # a function's code is no input
                 self._log_fetch(key, value, time.monotonic() - began, is_input=are_inputs)
             found[key] = value
         return found
