@@ -86,12 +86,12 @@ class RunningGroup:
 
     def __init__(self, host: str, folder: Path) -> None:
         self.host = host
-        self._folder = folder
+        self.folder = folder
         self._url = ""
 
     def up(self, *options: str) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.chdir(self._folder)
+            patch.chdir(self.folder)
             up = Up("--host", self.host, "--executors", "1", "--kvs-path", "store.db", "--detach", *options)
         assert up.wait() == 0, up.lines
         self._url = re.findall(r"http://[\d.]+:\d+", "".join(up.lines))[0]
@@ -104,7 +104,7 @@ class RunningGroup:
         """Return the processes of the group's actors of a class."""
         found = []
         for process in psutil.process_iter(["cmdline", "environ"]):
-            is_own = (process.info["environ"] or {}).get("RAY_SCHED_STATE_DIR") == str(self._folder)
+            is_own = (process.info["environ"] or {}).get("RAY_SCHED_STATE_DIR") == str(self.folder)
             if is_own and f"ray::{title}" in " ".join(process.info["cmdline"] or ()):
                 found.append(process)
         return found
@@ -119,7 +119,7 @@ class RunningGroup:
         found = [
             process
             for process in psutil.process_iter(["environ"])
-            if (process.info["environ"] or {}).get("RAY_SCHED_STATE_DIR") == str(self._folder)
+            if (process.info["environ"] or {}).get("RAY_SCHED_STATE_DIR") == str(self.folder)
             and process not in tests
         ]
         assert {*self.processes("Ingress")} < {*found}

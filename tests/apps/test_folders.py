@@ -24,6 +24,8 @@ from ray_sched.code import release_files
 from ray_sched.code.project import project_of
 from ray_sched.core.catalog import releases
 from ray_sched.errors import DeployError
+from ray_sched.kvs.lattices import LWW
+from ray_sched.kvs.store import Store
 from ray_sched.scheduler import migrations
 from ray_sched.wire.apps_pb2 import AppReleases, AppRequest, ReleaseFiles, ReleaseSettings
 from tests.apps.shop import Project, RunningGroup
@@ -239,14 +241,15 @@ def version(): return {}, tools.VERSION, open("orders").read(), __file__
         archive.writestr("early.py", source.format(1))
         archive.writestr("tools.py", "VERSION = 1")
     key = migrations.ARCHIVES + "0" * 32
-    client.kvs.put_bytes(key, buffer.getvalue())
     settings = ReleaseSettings(modules=["early"], kind="cpu", min_executors=1, timeout_s=PATIENCE_S)
     eventually(lambda: all(release.state != "draining" for release in client.apps()))
     table = AppReleases()
     table.releases.add(app="early", number=1, state=releases.RETIRED, settings=settings, files=key)
-    client.kvs.put_bytes(releases.table_key("embedded", ""), table.SerializeToString())
-    client.kvs.remove(migrations.MIGRATED + group.host)
-    group.down()
+    group.down()  # a running Scheduler may write its own table at any time
+    with closing(Store(str(group.folder / "store.db"))) as store:
+        store.put(key, LWW(1, buffer.getvalue()))
+        store.put(releases.table_key("embedded", ""), LWW(1, table.SerializeToString()), replaces=True)
+        store.remove(migrations.MIGRATED + group.host)
     group.up()
     with ray_sched.connect(group.host, timeout_s=PATIENCE_S) as restarted:
         restarted.rollback("early", to=1)

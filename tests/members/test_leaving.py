@@ -167,13 +167,13 @@ def test_uploaded_arguments_that_fit_no_message_wait_for_the_store(groups, tmp_p
 def test_a_dag_is_not_repeated_if_a_later_function_has_no_code(groups, tmp_path, monkeypatch, error_type):
     _, member = groups
     client, runs = member.connect(), tmp_path / "runs"
-    errors, get = [error_type("the code is gone")], Functions.get
+    errors, enter = [error_type("the code is gone")], Functions.enter
 
     def fail_once(self, name, *args):
         if "total" in name and errors and runs.exists():
             errors[0].name = name
             raise errors.pop()
-        return get(self, name, *args)
+        return enter(self, name, *args)
 
     @client.function
     def note(number):
@@ -185,7 +185,7 @@ def test_a_dag_is_not_repeated_if_a_later_function_has_no_code(groups, tmp_path,
     def total(a, b):
         return a + b
 
-    monkeypatch.setattr(Functions, "get", fail_once)
+    monkeypatch.setattr(Functions, "enter", fail_once)
     member.add_executor()
     dag = client.dag(lambda a, b: total(note(a), note(b)))
     failure = dag(1, 2).exception(WAIT_S)
