@@ -43,8 +43,8 @@ def digest_of(value: bytes) -> bytes:
 
 class Kind(enum.Enum):
     RESULT = enum.auto()
+    """The result of a call, or an item of a stream."""
     ARGUMENT = enum.auto()
-    """A file of one process (`own_files.py`): an argument, or an item of a stream."""
     VARIABLE = enum.auto()
     """A large variable of a function. The store has its raw bytes, without a `shared_files` header."""
     STORED = enum.auto()

@@ -7,14 +7,14 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from ray_sched.asyncio_internals import running_loop
 from ray_sched.blobs.shared_files import Content
-from ray_sched.client.future import Future
+from ray_sched.client.future import Future, LargeResult
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.unused import when_unused
-from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
+from ray_sched.errors import NotRunningError, RaySchedError, ResultLostError, TimedOutError
 from ray_sched.runtime import nesting
 from ray_sched.serialization.values import from_content, loads
 from ray_sched.wire import calls_pb2 as pb
@@ -28,18 +28,22 @@ REPORT_S: Final = 2.0
 """The longest time between two credits: flow control messages that let the generator continue."""
 
 
+class LargeItems(Protocol):
+    """The methods of `LargeResults` that a stream needs."""
+
+    def add(self, id: str, ref: cb.BlobRef) -> LargeResult: ...
+    def open_item(self, file: cb.BlobRef) -> Content | None: ...
+
+
 class Items:
     """The serialized items of one call. One thread or task may read them."""
 
     future: Future[Any]
 
     def __init__(self) -> None:
-        self._unread: deque[bytes | Content | cb.BlobRef] = deque()
-        """A large item is a reference to its file, until that is opened."""
-        self._sent_again: dict[int, bytes] = {}
-        """The bytes of such files, by the numbers of their items."""
-        self._wants_bytes = False
-        """Whether a file could not be opened."""
+        self._unread: deque[bytes | cb.BlobRef] = deque()
+        self._handle: LargeResult | None = None
+        """The scheduler keeps the unread large items while this exists."""
         self._is_broken = False
         """Whether an item was lost, because a connection broke."""
         self._received = self._read = self._reported = self._unreported_bytes = 0
@@ -51,7 +55,7 @@ class Items:
         connection: Connection,
         abandon: Callable[[], None],
         flush: Callable[[], None],
-        open_file: Callable[[cb.BlobRef], Content | None],
+        large_results: LargeItems,
     ) -> None:
         """Attach the call's future, and the connection of the scheduler that gets the call.
 
@@ -59,7 +63,7 @@ class Items:
         """
         self._connection = connection
         self._abandon, self._flush = abandon, flush
-        self._open_file = open_file
+        self._large_results = large_results
         self.future = future
         future.add_done_callback(self._on_done)
 
@@ -69,13 +73,12 @@ class Items:
         self._wake()
 
     def add(self, progress: cb.Progress) -> None:
-        is_file = progress.HasField("file")
-        if is_file and progress.item and progress.number >= self._read:
-            self._sent_again[progress.number] = progress.item
         if progress.number == self._received:
             if not self._received:
                 self._connection.call_later(REPORT_S, self._keep_reporting)
-            self._unread.append(progress.file if is_file else progress.item)
+            if is_large := progress.HasField("file"):
+                self._handle = self._large_results.add(self.future.id, progress.file)
+            self._unread.append(progress.file if is_large else progress.item)
             self._received += 1
         self._is_broken |= progress.number > self._received
         self._wake()
@@ -83,34 +86,25 @@ class Items:
     def take(self) -> bytes | Content | None:
         """Wait for the next item. None: there is no further one, and the future is done."""
         self._wait()
-        while (file := self._next_file()) is not None:
-            self._on_opened(self._open_file(file))
-            self._wait()
-        return self._pop()
+        item = self._next()
+        return self._taken(self._open(item) if isinstance(item, cb.BlobRef) else item)
 
     async def take_async(self) -> bytes | Content | None:
         """Wait for the next item, as `take` does, without blocking the event loop."""
         await self._wait_async()
-        while (file := self._next_file()) is not None:
-            self._on_opened(await asyncio.to_thread(self._open_file, file))
-            await self._wait_async()
-        return self._pop()
+        item = self._next()
+        return self._taken(
+            await asyncio.to_thread(self._open, item) if isinstance(item, cb.BlobRef) else item
+        )
 
-    def _next_file(self) -> cb.BlobRef | None:
-        """Return the file of the next item, if that still has to be opened."""
-        if not self._unread or not isinstance(file := self._unread[0], cb.BlobRef):
-            return None
-        if (content := self._sent_again.pop(self._read, None)) is None:
-            return file
-        self._unread[0] = Content(bytearray(content))
-        return None
+    def _next(self) -> bytes | cb.BlobRef | None:
+        return self._unread[0] if self._unread else None
 
-    def _on_opened(self, content: Content | None) -> None:
-        if content is None:
-            self._wants_bytes = True
-            self._report()
-        else:
-            self._unread[0] = content
+    def _open(self, file: cb.BlobRef) -> Content:
+        if (content := self._large_results.open_item(file)) is None:
+            self.close()
+            raise ResultLostError(f"item {self._read} of {self.future.what} was lost with its machine")
+        return content
 
     def _wait(self) -> None:
         if not self._is_ready():
@@ -147,7 +141,8 @@ class Items:
         self._request(pb.Cancellation(ids=[self.future.id], scope=pb.Cancellation.WAITING), CANCELLATION)
 
     def close(self) -> None:
-        """Stop the generator."""
+        """Stop the generator, and free its large items."""
+        self._handle = None
         if not self.future.has_ended():
             self._flush()
             self._abandon()
@@ -156,12 +151,6 @@ class Items:
     def _is_ready(self) -> bool:
         """Return whether an item or the end has come. Raises TimedOutError if the next item is lost."""
         is_done = self.future.has_ended()
-        if self._wants_bytes and self._next_file() is not None:
-            if not is_done:
-                return False
-            self._unread.clear()  # the file has ended with its executor
-            if self.future.exception(0) is not None:
-                return True
         if not self._unread and (self._is_broken or (is_done and self._read < self._count())):
             self.close()
             raise TimedOutError(
@@ -177,15 +166,14 @@ class Items:
         except RaySchedError:
             return 0
 
-    def _pop(self) -> bytes | Content | None:
-        if not self._unread:
+    def _taken(self, item: bytes | Content | None) -> bytes | Content | None:
+        """Count the next item as read, and return it."""
+        if item is None:
+            self._handle = None
             return None
-        item = self._unread.popleft()
-        assert not isinstance(item, cb.BlobRef)
+        self._unread.popleft()
         self._read += 1
-        self._sent_again.pop(self._read - 1, None)
-        # A file is reported at once, or a generator that ends would send its bytes.
-        self._unreported_bytes += len(item) if isinstance(item, bytes) else MAX_UNREAD_BYTES
+        self._unreported_bytes += len(item if isinstance(item, bytes) else item.whole)
         is_half_full = 2 * (self._read - self._reported) >= MAX_UNREAD_ITEMS
         if is_half_full or 2 * self._unreported_bytes >= MAX_UNREAD_BYTES:
             self._reported, self._unreported_bytes = self._read, 0
@@ -198,7 +186,7 @@ class Items:
             self._connection.call_later(REPORT_S, self._keep_reporting)
 
     def _report(self) -> None:
-        self._request(pb.Credit(id=self.future.id, read=self._read, wants_bytes=self._wants_bytes), CREDIT)
+        self._request(pb.Credit(id=self.future.id, read=self._read), CREDIT)
 
     def _request(self, message: pb.Credit | pb.Cancellation, message_type: bytes) -> None:
         with contextlib.suppress(NotRunningError):

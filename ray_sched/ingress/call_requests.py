@@ -287,7 +287,8 @@ class CallRequests:
         self._work.start(self.cancelling.of_names(message.ids, message.scope), now, on_done, on_error)
 
     def on_credit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
-        self._owner.credit(parse(pb.Credit, body), now)
+        credit = parse(pb.Credit, body)
+        self._owner.credit(credit.id, credit.read, now)
         return self._accept_later(peer)
 
     def on_confirmation(self, body: bytes, peer: Peer, now: float) -> AnyReply:

@@ -360,18 +360,16 @@ class Recall(_message.Message):
     def __init__(self, session: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Credit(_message.Message):
-    __slots__ = ("id", "read", "session", "run", "wants_bytes")
+    __slots__ = ("id", "read", "session", "run")
     ID_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
-    WANTS_BYTES_FIELD_NUMBER: _ClassVar[int]
     id: str
     read: int
     session: int
     run: int
-    wants_bytes: bool
-    def __init__(self, id: _Optional[str] = ..., read: _Optional[int] = ..., session: _Optional[int] = ..., run: _Optional[int] = ..., wants_bytes: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., read: _Optional[int] = ..., session: _Optional[int] = ..., run: _Optional[int] = ...) -> None: ...
 
 class Receipt(_message.Message):
     __slots__ = ("received", "seen")

@@ -1,4 +1,4 @@
-"""Large items of streams are files. Their bytes follow in messages if the caller cannot open them."""
+"""Large items of streams take the route of large results."""
 
 from __future__ import annotations
 
@@ -6,17 +6,19 @@ import asyncio
 import os
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from ray_sched.blobs import own_files
 from ray_sched.blobs.reader import Reader
-from ray_sched.errors import BadMessageError
-from ray_sched.executor.run import generators, invocation
+from ray_sched.blobs.result_folder import ResultFolder
+from ray_sched.errors import ResultLostError
+from ray_sched.executor.run import invocation
 from tests.actors.moved_bytes import OVERHEAD, SIZE, Machine, moved_by, needs_linux
+from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = needs_linux
@@ -50,11 +52,11 @@ def test_items_bypass_the_ingress(machine: Machine, copies: int, monkeypatch: py
     monkeypatch.setattr(invocation, "MAX_RESULT_BYTES", OVERHEAD)  # the limit of a message
     if copies:
         cut_off(monkeypatch, from_server=False)
-    items, before = [], {*own_files._by_name}
+    items = []
     moved = moved_by(lambda: items.extend(machine.client.function(arrays).stream([SIZE] * 4)))
     assert described(items) == expected([SIZE] * 4), "later items reuse no file that is still read"
     assert 0 <= moved.in_all - 4 * copies * SIZE < OVERHEAD
-    eventually(lambda: {*own_files._by_name} <= before, "the files are removed")
+    eventually(lambda: not (machine.blobs() or machine.ingress.owner.table.calls), "the stream is freed")
 
 
 @pytest.mark.parametrize("way", ["here", "fetched", "unreachable", "no space"])
@@ -66,7 +68,7 @@ def test_each_item_comes_once_and_in_order(
 
     function = machine.client.function(arrays)
     if way == "no space":
-        monkeypatch.setattr(own_files.OwnFile, "write", lambda parts: os.stat("/no/space"))
+        monkeypatch.setattr(ResultFolder, "add", lambda *_: os.stat("/no/space"))
     elif way != "here":
         cut_off(monkeypatch, from_server=way == "unreachable")
     assert described(function.stream(SIZES)) == described(asyncio.run(read())) == expected(SIZES)
@@ -89,22 +91,19 @@ def test_an_unreachable_item_does_not_wait_for_the_next_one(
         (tmp_path / "gate").touch()
 
 
-def test_a_lost_file_ends_the_stream_with_the_error_of_its_call(
-    machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(generators.ItemStream, "_send_bytes", lambda self: None)
-    stream = machine.client.function(arrays).stream([800, 1_000_000, 800], tmp_path)
+def test_a_lost_item_is_an_error(machine: Machine) -> None:
+    stream = machine.client.function(arrays).stream([800, 1_000_000, 800])
     stream._items.future.exception(WAIT_S)
+    with closing(ResultFolder.of(HOST)) as folder:
+        folder.remove(*folder.names())
     assert described([next(stream)]) == expected([800])
-    with pytest.raises(KeyError, match="the end"):
+    with pytest.raises(ResultLostError, match="item 1 of"):
         next(stream)
-    assert not [*stream]
 
 
-def test_an_unreachable_item_that_exceeds_a_message_is_an_error(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cut_off(monkeypatch, from_server=True)
-    monkeypatch.setattr(invocation, "MAX_RESULT_BYTES", SIZE // 2)
-    with pytest.raises(BadMessageError, match="return it in parts"):
-        next(machine.client.function(arrays).stream([SIZE]))
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_closed_stream_frees_its_unread_items(machine: Machine, has_ended: bool) -> None:
+    with machine.client.function(arrays).stream([1_000_000] * (3 if has_ended else 1000)) as stream:
+        eventually(lambda: len(machine.blobs()) >= 3, "items are unread")
+        assert not has_ended or stream._items.future.exception(WAIT_S) is None
+    eventually(lambda: not (machine.blobs() or machine.ingress.owner.table.calls), "the stream is freed")

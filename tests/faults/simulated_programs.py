@@ -82,12 +82,12 @@ class Reader(Items):
     """Reads a stream without blocking, and checks its items. Each has the number of its attempt."""
 
     def __init__(self, program: Program, future: Future) -> None:
-        stand_ins: Any = program, future
+        stand_ins: Any = program, future, None
         super().__init__()
         self._program, self._future = program, future
         self._items: list[bytes] = []
         self._wake = lambda: program.after(0.0, self._read_all)
-        self.begin(stand_ins[1], stand_ins[0], lambda: None, lambda: None, lambda ref: None)
+        self.begin(stand_ins[1], stand_ins[0], lambda: None, lambda: None, stand_ins[2])
 
     def _read_all(self) -> None:
         future, items = self._future, self._items

@@ -9,8 +9,9 @@ import uuid
 import pytest
 
 import ray_sched
+from ray_sched.blobs.reader import Reader
 from ray_sched.wire.codec import MAX_UNREAD_ITEMS
-from tests.waiting import eventually
+from tests.waiting import WAIT_S, eventually
 
 
 @pytest.fixture
@@ -159,3 +160,23 @@ def test_an_executor_dies_while_it_streams(client):
     with pytest.raises(ray_sched.ExecutorDiedError):
         read.extend(client.function(items).options(retries=1).stream())
     assert len(read) > MAX_UNREAD_ITEMS and read == list(range(len(read)))
+
+
+@pytest.mark.parametrize("is_near", [True, False], ids=["one machine", "another machine"])
+def test_unread_large_items_survive_their_executor(client, tmp_path, monkeypatch, is_near):
+    def items(gate):
+        for number in range(3):
+            yield bytes([number]) * 1_000_000
+        while not gate.exists():
+            time.sleep(0.01)
+        os._exit(1)
+
+    if not is_near:
+        monkeypatch.setattr(Reader, "_here", lambda *_: None)
+    stream = client.function(items).stream(tmp_path / "gate")
+    eventually(lambda: len(stream._items._unread) == 3, "the items are announced")
+    (tmp_path / "gate").touch()
+    assert isinstance(stream._items.future.exception(WAIT_S), ray_sched.ExecutorDiedError)
+    assert [next(stream) for _ in range(3)] == [bytes([number]) * 1_000_000 for number in range(3)]
+    with pytest.raises(ray_sched.ExecutorDiedError):
+        next(stream)

@@ -149,6 +149,8 @@ class AnswerReader:
                     _on_progress(call, each.progress)
                 except Exception as error:
                     table.fail(call, error)
+            elif each.progress.HasField("file"):  # its stream was closed
+                self.large_results.release(each.id)
         while results:
             id, answer = results[0]
             if (call := table.sent.get(id)) is None or answer.startswith(blocks.PREFIX):
@@ -194,7 +196,7 @@ class AnswerReader:
         elif answer_forms.is_blob(answer):
             id = call.future.id
             self.sender.large_arguments.hold(call)
-            self.deliver(call, self.large_results.held.get(id) or self.large_results.add(id, answer))
+            self.deliver(call, self.large_results.add(id, answer_forms.blob_in(answer)))
         elif answer in _ORDERS:
             self._on_order(call.future.id, call, answer)
         elif (place := answer_forms.at_key(answer)).is_there:

@@ -54,7 +54,7 @@ class Futures:
         self._table = channel.table
         self._channel = channel
         self._reader = reader
-        self.open_item = reader.large_results.open_item
+        self.large_results = reader.large_results
         self._pid = os.getpid()
 
     @property

@@ -148,7 +148,7 @@ class Submitter:
             self.channel.connection,
             partial(self._table.fail, call, closed),
             self.channel.batches.send,
-            self.futures.open_item,
+            self.futures.large_results,
         )
 
     def _add_outer_locks(self, call: PendingCall) -> None:

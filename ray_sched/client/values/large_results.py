@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from ray_sched.blobs.reader import Kind, NowhereError, Reader, Ref, Store, at_result_key, no_store
+from ray_sched.blobs.reader import NowhereError, Reader, Ref, Store, at_result_key, no_store
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.transfers import Fetcher
@@ -86,9 +86,10 @@ class LargeResults:
         self._has_timer = False
         self._callbacks: ThreadPoolExecutor | None = None
 
-    def add(self, id: str, answer: bytes) -> LargeResult:
-        """Track the large result that an answer refers to, and return its handle. Raises BadMessageError."""
-        ref = answer_forms.blob_in(answer)
+    def add(self, id: str, ref: cb.BlobRef) -> LargeResult:
+        """Return the handle of a call's large result, which also holds the large items of a stream."""
+        if (result := self.held.get(id)) is not None:
+            return result
         result = self.held[id] = LargeResult(partial(self._read, id, ref), partial(self._mark_read, id))
         if self._is_joined:
             self._keys[id] = BLOBS + ref.name
@@ -142,12 +143,9 @@ class LargeResults:
             return None
 
     def open_item(self, file: cb.BlobRef) -> Content | None:
-        """Return a large item of a stream; None if it cannot be reached."""
-        ref = Ref(Kind.ARGUMENT, file.name, file.origins if self._may_connect else ())
-        try:
-            return self._reader.open(ref, no_store)
-        except NowhereError:
-            return None
+        """Return a large item of a stream; None if it is lost. Raises RaySchedError."""
+        found = self._read(file.name, file)
+        return None if isinstance(found, bytes) else found
 
     def _read(self, id: str, ref: cb.BlobRef) -> Content | bytes:
         """Return the result, or an error value. Raises RaySchedError."""

@@ -275,8 +275,8 @@ class Sessions:
         """True while an executor may still start a recalled run."""
         return any(each.recalled & each.calls.keys() for each in self.by_address.values())
 
-    def send_credit(self, session: ExecutorSession, number: int, credit: pb.Credit) -> None:
-        message = pb.Credit(session=session.id, run=number, read=credit.read, wants_bytes=credit.wants_bytes)
+    def send_credit(self, session: ExecutorSession, number: int, read: int) -> None:
+        message = pb.Credit(session=session.id, run=number, read=read)
         self._effects.to_executors.append((session.address, message.SerializeToString(), CREDIT))
 
     def _begin(self, address: Address, id: int, now: float) -> ExecutorSession:

@@ -239,13 +239,14 @@ class CallOwner(CallData):
         self._pass_on(now)
         return was_waiting
 
-    def credit(self, credit: pb.Credit, now: float) -> None:
-        """Note how many items the caller of a generator has read."""
-        if (call := self.table.calls.get(credit.id)) is None:
+    def credit(self, id: str, read: int, now: float) -> None:
+        """Note that the caller of a generator has read `read` items."""
+        if (call := self.table.calls.get(id)) is None:
             return
-        self.table.drop_items(call, credit.read, now)
+        self.table.drop_items(call, read, now)
+        self.blobs.remove_items(call, read)
         if (session := self.sessions.of(call)) is not None:
-            self.sessions.send_credit(session, call.run, credit)
+            self.sessions.send_credit(session, call.run, read)
 
     def apply_pauses(self, now: float) -> Work[None]:
         """Hold the accepted calls that are paused now, and recall those that executors have.

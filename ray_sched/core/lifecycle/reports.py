@@ -31,7 +31,7 @@ class RunReports:
     ) -> None:
         self._table = data.table
         self._sessions = data.sessions
-        self._callers = data.results.callers
+        self._results = data.results
         self._blobs = data.blobs
         self._inputs = data.inputs
         self._rules = data.rules
@@ -217,12 +217,12 @@ class RunReports:
         if is_item:
             if STREAM not in call.marks:
                 self._table.mark(call, STREAM, now)
-            self._table.add_item(call, progress.number, progress.SerializeToString(), now)
+            self._results.add_item(call, progress, now)
         elif (header.options.detached or not (is_line or is_notice)) and not whole.has_ended:
             whole.notes = whole.notes or AttemptNotes()
             whole.notes.add(progress)
         if header.reply_to and (is_item or is_notice or (is_line and header.fields.prints)):
-            self._callers.progress((header.caller, header.reply_to), whole.id, progress, now)
+            self._results.callers.progress((header.caller, header.reply_to), whole.id, progress, now)
 
     def _on_outcome(self, call: Call, outcome: pb.Outcome, now: float) -> None:
         kind = outcome.kind

@@ -232,7 +232,7 @@ class Outcomes:
             request.is_cancelled |= cancellation.scope != pb.Cancellation.STREAM
             request.is_unread = True
             if request.on_credit is not None:
-                request.on_credit(pb.Credit())
+                request.on_credit(0)
 
     def on_recall(self, recall: pb.Recall) -> None:
         """Hand recalled runs back to the Ingress if they have not started. Report the others as started."""
@@ -247,7 +247,7 @@ class Outcomes:
     def on_credit(self, credit: pb.Credit) -> None:
         request = self._request(credit.session, credit.run)
         if request is not None and request.on_credit is not None:
-            request.on_credit(credit)
+            request.on_credit(credit.read)
 
     def _scheduler(self, session: int) -> IngressSession | None:
         for scheduler in self.schedulers:

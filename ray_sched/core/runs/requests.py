@@ -131,7 +131,7 @@ class RunRequest:
     """True if the caller has stopped reading the generator's items."""
     items: int | None = None
     """How many items of the generator were sent; None unless the call is streamed."""
-    on_credit: Callable[[pb.Credit], None] | None = None
+    on_credit: Callable[[int], None] | None = None
     files: Mapping[str, Any] = MappingProxyType({})
     """In a chain: the opened files of the arguments, by name."""
     inputs: Mapping[str, Callable[[], Any]] = MappingProxyType({})

@@ -29,4 +29,5 @@ def blob_prefix(scheduler: str) -> str:
 
 
 def blob_name(scheduler: str, session: int, run: int) -> str:
+    """Return the name of a run's result. Its other blobs have this name, a dot, and a suffix."""
     return f"{blob_prefix(scheduler)}{session:x}-{run:x}"

@@ -14,6 +14,8 @@ and the blob is only a cache. Not so if the store has it only at a result key, w
 overwrite: that key is only the last place at which the blob's holders look (`blobs/reader.py`). After that
 write, it is not made again.
 
+A large item of a stream is a blob, too. It is removed when its caller has read it, or has dropped the stream.
+
 Only the first machine and the store are in the journal. Executors list their machines' blobs now and then,
 which repairs lost messages and shows a restarted Ingress where the copies are.
 """
@@ -191,6 +193,8 @@ class Written(NamedTuple):
 class Blobs:
     def __init__(self, config: Config, table: CallTable, sessions: Sessions, effects: Effects) -> None:
         self.of: dict[Call, Blob] = {}
+        self.items: dict[Call, dict[int, Blob]] = {}
+        """The unread large items of each stream, by number."""
         self.machines: dict[str, Machine] = {}
         self.settled: Final[list[Blob | Call]] = []
         """The blobs whose upload has ended, and the calls whose write of a result key has.
@@ -229,18 +233,39 @@ class Blobs:
         """Register the blob with which a call has ended. It replaces an earlier blob of that call."""
         self.remove(call)
         ref = answer_forms.blob_in(call.answer)
-        blob = self.of[call] = self._by_name[ref.name] = Blob(call, ref)
+        self.of[call] = self._register(call, ref, now)
         if len(self._makers) >= MAX_MAKERS:
             self._makers.clear()
         self._makers.add(call.header.name.partition(GENERATED_MARK)[0])
         self._had_blobs_at = now
+        if inputs and not why_not_again(call) and call not in self._made_from:
+            self._made_from[call] = inputs
+            self._made_into.update(inputs)
+
+    def add_item(self, call: Call, progress: cb.Progress, now: float) -> None:
+        """Register the blob of a stream's item."""
+        if progress.number not in (items := self.items.setdefault(call, {})):
+            items[progress.number] = self._register(call, progress.file, now)
+
+    def _register(self, call: Call, ref: cb.BlobRef, now: float) -> Blob:
+        blob = self._by_name[ref.name] = Blob(call, ref)
         for ip in ref.machines:
             self.copy_to(blob, ip, now)
             if self.machines[ip].sessions and not self.machines[ip].stays:
                 self.keep(blob, now)
-        if inputs and not why_not_again(call) and call not in self._made_from:
-            self._made_from[call] = inputs
-            self._made_into.update(inputs)
+        return blob
+
+    def item_named(self, name: str) -> Blob | None:
+        blob = self._by_name.get(name)
+        return blob if blob is not None and blob.call in self.items else None
+
+    def remove_items(self, call: Call, read: float) -> None:
+        """Remove the items of a stream whose numbers are below `read`."""
+        items = self.items.pop(call, {})
+        for number in [number for number in items if number < read]:
+            self._remove(items.pop(number))
+        if items:
+            self.items[call] = items
 
     def on_needed(self, call: Call) -> None:
         """Note that a call has become an input. If its blob was freed, its result key may still have it."""
@@ -451,7 +476,7 @@ class Blobs:
         record.
         """
         call = blob.call
-        if call.has_ended and Holder.WRITE not in call.holders:
+        if call.has_ended and Holder.WRITE not in call.holders and call not in self.items:
             result = replace(call.result, answer=self.lasting_answer(call))
             self._table.transition([call], STORE, now, call.state, results=[result])
 
@@ -504,7 +529,7 @@ class Blobs:
         for name in names:
             if (blob := self._by_name.get(name)) is not None:
                 self.copy_to(blob, ip, now)
-            elif name.removesuffix(COPY).partition("-")[2] not in running:
+            elif name.partition(".")[0].partition("-")[2] not in running:
                 self.to_remove[ip].append(name)
 
     def try_retire(self, session: ExecutorSession, needed: Iterable[Call], now: float) -> bool:

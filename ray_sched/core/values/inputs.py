@@ -176,6 +176,8 @@ class Inputs:
 
     def locate(self, id: str, unreachable: str, now: float) -> bytes:
         """Return the reply to a `Locate`. Raises NoResourcesError."""
+        if (item := self._blobs.item_named(id)) is not None and not item.is_lost:
+            return self._next_place(item, unreachable, now)
         call = self.find(id)
         if call is None:
             return failure(UNKNOWN, cause=cb.RemoteError.RESULT_LOST)
@@ -189,6 +191,9 @@ class Inputs:
         if blob is None or blob.is_lost:
             self.make_again(call, now)
             return b""
+        return self._next_place(blob, unreachable, now)
+
+    def _next_place(self, blob: Blob, unreachable: str, now: float) -> bytes:
         if unreachable != (blob.key or blob.name):  # the client has not tried the last place
             return self._blobs.answer(blob)
         if refusal := self._blobs.take_refusal(blob):

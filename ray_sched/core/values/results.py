@@ -27,6 +27,7 @@ A *row* is a job's record in SQLite. A *blob* is a large result that stays on th
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import filterfalse
@@ -239,6 +240,13 @@ class Results:
         if not call.header.is_stored and not call.is_provisional:
             self._add_future(call, now)
 
+    def add_item(self, call: Call, progress: cb.Progress, now: float) -> None:
+        """Keep an item of a stream until its caller has read it."""
+        self._table.add_item(call, progress.number, progress.SerializeToString(), now)
+        if progress.HasField("file") and not self.callers.has_departed(call.header.caller):
+            self._blobs.add_item(call, progress, now)
+            self.futures.add(call.header.caller, call, now)
+
     def _add_future(self, call: Call, now: float) -> None:
         if not self.callers.has_departed(call.header.caller):
             self.futures.add(call.header.caller, call, now)
@@ -246,11 +254,16 @@ class Results:
     def depart(self, caller: str, now: float) -> None:
         """Release the answers and the futures of a client that has ended."""
         self.callers.depart(caller, now)
-        self._holds.release(self.futures.depart(caller), Holder.FUTURE, now)
+        self._drop_futures(self.futures.depart(caller), now)
 
     def release_futures(self, release: pb.Release, now: float) -> None:
         """Release the large results that a client no longer needs."""
-        self._holds.release(self.futures.release(release), Holder.FUTURE, now)
+        self._drop_futures(self.futures.release(release), now)
+
+    def _drop_futures(self, calls: list[Call], now: float) -> None:
+        for call in calls:
+            self._blobs.remove_items(call, math.inf)
+        self._holds.release(calls, Holder.FUTURE, now)
 
     def refuse(self, header: Header, error: bytes) -> None:
         """Store the error of a call that was not accepted, and whose caller gets no reply."""
@@ -274,6 +287,8 @@ class Results:
             for answer in blocks.items_in(call.answer)[position : position + 1] if call.has_ended else ():
                 self.callers.answer(to, [name], [answer], now, [call])
             return
+        if is_own and call in self._blobs.items:
+            self.futures.add(to[0], call, now)
         blob = self._blobs.of.get(call) if is_own and not _reads_store(call.header) else None
         is_pending = call in self._unwritten or (not is_own and call in self._blobs.copies)
         if blob is not None and not is_pending:
@@ -389,7 +404,7 @@ class Results:
     def expire(self, now: float) -> None:
         self.callers.expire(now)
         self.keys.expire(now)
-        self._holds.release(self.futures.expire(now), Holder.FUTURE, now)
+        self._drop_futures(self.futures.expire(now), now)
         self._blobs.tick(now)
         for held in self._restored, self._lingering:
             while held and held[0][0] <= now:
@@ -405,10 +420,14 @@ class Results:
         ignore those that they already have.
         """
         for call, items in self._table.unread.items():
-            if call.header.reply_to:
-                to = call.header.caller, call.header.reply_to
-                for _, progress in sorted(items.items()):
-                    self.callers.progress(to, call.id, cb.Progress.FromString(progress), now)
+            to = call.header.caller, call.header.reply_to
+            for _, raw in sorted(items.items()):
+                progress = cb.Progress.FromString(raw)
+                if progress.HasField("file"):
+                    self._blobs.add_item(call, progress, now)
+                if call.header.reply_to:
+                    self.callers.progress(to, call.id, progress, now)
+        self.futures.restore(self._blobs.items, now + RESTORED_S, now)
 
     def restore(self, calls: list[Call], now: float) -> None:
         """Go on with the calls that an earlier process has ended."""

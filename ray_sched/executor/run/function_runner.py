@@ -310,7 +310,7 @@ class FunctionRunner:
             if not request.header.dag and type(result) is not GeneratorType:
                 return self._in_loop(request, result)
             if not request.header.dag and request.header.fields.stream:
-                ItemStream(request, self._parts.reports, self._parts.place).send(result)
+                self._item_stream(request).send(result)
                 return []
             result = self.completed(result)
         except BaseException as error:
@@ -318,6 +318,9 @@ class FunctionRunner:
             return Failed(error)
         end_if_child()
         return WholeTuple(result) if type(result) is tuple else result
+
+    def _item_stream(self, request: RunRequest) -> ItemStream:
+        return ItemStream(request, self._parts.reports, self._parts.blobs, self._parts.place)
 
     def completed(self, result: Any) -> Any:
         """Return the items of a generator, the result of a coroutine, and other results as they are."""
@@ -344,7 +347,7 @@ class FunctionRunner:
         with spans.of_run(request.function, request.header.traceparent, True) as on_error:
             try:
                 if request.header.fields.stream and type(unfinished) is AsyncGeneratorType:
-                    await ItemStream(request, self._parts.reports, self._parts.place).send_async(unfinished)
+                    await self._item_stream(request).send_async(unfinished)
                     return []
                 return await _awaited(unfinished)
             except BaseException as error:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from ray_sched.blobs import own_files, shared_files
+from ray_sched.blobs import shared_files
 from ray_sched.blobs.copies import SPREAD_BYTES, Copy, Source
 from ray_sched.blobs.machine_cache import MachineCache
 from ray_sched.blobs.reader import Kind, NowhereError, Opened, Reader, Ref
@@ -75,7 +75,7 @@ class MachineBlobs:
             self._server = BlobServer(
                 ip,
                 base.keys,
-                self._served,
+                lambda name: self._folder().content_of(name),
                 port=blob_port(base.tid),
                 users=config.user_ids,
             )
@@ -123,12 +123,6 @@ class MachineBlobs:
     def _find_or_fetch(self, ref: Ref) -> Opened:
         others = [each for each in ref.origins if each != self.origin]
         return self._reader.find_or_fetch(ref._replace(origins=others), self._kvs.get_bytes)
-
-    def _served(self, name: str) -> shared_files.Content:
-        """Return a result of this machine, or a stream's item of this process. Raises OSError."""
-        with contextlib.suppress(FileNotFoundError):
-            return own_files.named(name).content()
-        return self._folder().content_of(name)
 
     def _folders(self) -> list[ResultFolder]:
         return [self._folder()] if self.origin else []

@@ -140,12 +140,12 @@ def test_a_call_is_not_repeated_after_its_caller_has_got_an_item(group: Group) -
 
 def test_credit_reaches_the_generator(group: Group) -> None:
     (run,) = group.call(id="1", stream=True)
-    credits: list[pb.Credit] = []
-    run.on_credit = credits.append
+    read: list[int] = []
+    run.on_credit = read.append
     for id in "1", "unknown":
-        group.owner.credit(pb.Credit(id=id, read=7, wants_bytes=True), group.now)
+        group.owner.credit(id, 7, group.now)
     group.flush()
-    assert [(each.read, each.wants_bytes) for each in credits] == [(7, True)]
+    assert read == [7]
 
 
 # --- cancellation ---

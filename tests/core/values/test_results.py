@@ -126,7 +126,7 @@ def test_a_restart_sends_the_unread_items_of_a_stream_again(
     for number in range(4):
         group.nodes[0].outcomes.progress(run, cb.Progress(number=number, item=value(number)))
     group.finish(run) if has_ended else group.report(0)
-    group.owner.credit(pb.Credit(id="1", read=2), group.now)
+    group.owner.credit("1", 2, group.now)
     group.later(2)
     assert not group.nodes[0].outcomes.schedulers[0].reports.unconfirmed, "the executor has them no more"
     group.messages.clear()
