@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from ray_sched.cluster import actor_process, actor_runtime
+from ray_sched.cluster import actor_process
 from ray_sched.config import Config
-from ray_sched.journal.runtime_folder import runtime_file
+from ray_sched.journal.runtime_folder import SCRATCH_FILE, runtime_file
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.sqlite_connections import remove_store
 from ray_sched.kvs.store import Store
@@ -17,18 +17,14 @@ from ray_sched.wire.curve import Keys
 
 
 class KvsActor:
-    """Keeps the store in the file `kvs.path`, or in a temporary one that survives a restart of the actor.
-
-    In a local group, no actor restarts, so memory takes the place of the temporary file.
-    """
+    """Keeps the store in the file `kvs.path`, or in a temporary one that survives a restart of the actor."""
 
     def __init__(self, config: Config) -> None:
         actor_process.prepare_hot_process(config, "kvs")
         self._config = config
         self._was_restarted = actor_process.was_restarted()
-        is_temporary = not config.kvs.path and actor_runtime.of(config.group_name).has_processes
-        self._temporary = runtime_file(config, "kvs.scratch") if is_temporary else None
-        self._files = ValueFiles(config.address, are_only_copies=is_temporary)
+        self._temporary = None if config.kvs.path else runtime_file(config, SCRATCH_FILE)
+        self._files = ValueFiles(config.address, are_only_copies=not config.kvs.path)
         keys = Keys.of_group(config.security.curve)
         self._server = KvsServer(config.address, self._open, keys, config.user_ids)
         self._server.start()
@@ -37,8 +33,7 @@ class KvsActor:
         max_bytes = self._config.kvs.max_bytes
         if self._temporary is None:
             self._files.clear()
-            files = self._files if self._config.kvs.path else None
-            self._store = Store(self._config.kvs.path, max_bytes=max_bytes, files=files)
+            self._store = Store(self._config.kvs.path, max_bytes=max_bytes, files=self._files)
         else:
             if not self._was_restarted:
                 remove_store(self._temporary)
@@ -65,5 +60,5 @@ class KvsActor:
         self._files.clear()
         if self._temporary is not None:
             remove_store(self._temporary)
-        elif self._store.path:
+        else:
             reserve_space_to_open(self._store.path)

@@ -96,7 +96,7 @@ class Reader:
             value gets no file. It raises OSError if there is no space.
         avoid_s: Time for which a server that could not be reached is not asked again.
         offer: Serves a copy to other machines, and returns where they find it.
-        origins_of: Returns the servers that know the other readers of a store key.
+        locate: Returns the reference to the store's own file of a value at a store key.
     """
 
     def __init__(
@@ -106,9 +106,9 @@ class Reader:
         make_copy: Callable[[Ref, Callable[[int], None]], Content | None] = lambda ref, write: None,
         avoid_s: float = 0.0,
         offer: Callable[[Copy], Source | None] = lambda copy: None,
-        origins_of: Callable[[str], Sequence[str]] = lambda key: (),
+        locate: Callable[[Ref], Ref] = lambda ref: ref,
     ) -> None:
-        self._origins_of = origins_of
+        self._locate = locate
         self._offer = offer
         self._fetcher = fetcher
         self._folders = folders
@@ -144,7 +144,13 @@ class Reader:
                 copy.end(content)
         if content is not None:
             return Opened(content, was_fetched=copy is not None, is_cached=True)
+        ref = self._located(ref)
+        if ref.path and (content := self._here(ref)) is not None:
+            return Opened(content, was_fetched=False, is_cached=True)
         return Opened(self._in_memory(ref, store), was_fetched=True, is_cached=False)
+
+    def _located(self, ref: Ref) -> Ref:
+        return self._locate(ref) if ref.key and not ref.origins else ref
 
     def _here(self, ref: Ref) -> Content | None:
         if ref.kind is Kind.ARGUMENT:
@@ -165,8 +171,8 @@ class Reader:
             shared_files.write_at(file, chunk, at)
             copy.on_written(file, at + len(chunk), size)
 
-        origins = self._origins_of(ref.key) if ref.key and not ref.origins else ref.origins
-        sources = deque(Source(origin, ref.name) for origin in origins)
+        ref = self._located(ref)
+        sources = deque(Source(origin, ref.name) for origin in ref.origins)
         own = self._offer(copy) if sources else None
         while sources:
             source = sources.popleft()

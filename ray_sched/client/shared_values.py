@@ -38,7 +38,6 @@ from ray_sched.kvs.objects import put_pieces
 from ray_sched.pickling import global_opcode, note_code
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import shared_value_gone
-from ray_sched.serialization.values import stored_parts
 
 T = TypeVar("T")
 RENEW_S: Final = 3600.0
@@ -111,10 +110,13 @@ class SharedValues:
         _of_clients[id(self)] = self
 
     def add(self, value: bytes | Sequence[memoryview], *, copy: bool = True) -> Shared[Any]:
-        """Upload bytes, or a value from `pieces_for_all`. Raises KvsError."""
-        pieces = stored_parts(value) if isinstance(value, bytes) else value
-        key = self._new_key(digest(*pieces) if copy else NO_COPY + digest(*pieces))
-        put_pieces(self._kvs, key, pieces, EXPIRES_S)
+        """Upload the bytes of an argument's file, or a value from `pieces_for_all`. Raises KvsError."""
+        hashed = digest(value) if isinstance(value, bytes) else digest(*value)
+        key = self._new_key(hashed if copy else NO_COPY + hashed)
+        if isinstance(value, bytes):
+            self._kvs.put_expiring(key, value, EXPIRES_S)
+        else:
+            put_pieces(self._kvs, key, value, EXPIRES_S)
         self._since[key] = next(Future.numbers)
         for each in _in_process():
             each._needs.add(key)

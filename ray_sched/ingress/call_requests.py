@@ -89,7 +89,6 @@ class CallRequests:
         self._max_name_bytes = config.constants.max_name_bytes
         self._counts = counts
         self._reply = outside.reply
-        self._link = outside.links.add
         self.accepted: dict[tuple[Any, bytes], list[bytes]] = {}
         """The numbers of accepted requests that have no reply yet, by socket and client."""
         self.delayed: list[tuple[Call, Peer, Reply]] = []
@@ -210,9 +209,6 @@ class CallRequests:
     def _note_kept(self, header: Header, ids: list[str], new: list[str], kept: _Kept) -> None:
         owner = self._owner
         kept.ids += ids
-        if header.has_files:
-            for id in new:
-                self._link(owner.given.links_of(owner.table.calls.get(id)))
         if owner.mode.is_durable:
             self._ledger.unconfirmed.update(filter(None, map(owner.table.calls.get, new)))
         if header.key:

@@ -22,7 +22,6 @@ import math
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -180,7 +179,7 @@ class CallHandler:
         self._waiting = owner.dispatcher.waiting
         self._for_outside: Final = (
             effects.writes, effects.fallbacks, effects.probes, effects.closed, effects.removals,
-            effects.unlinks, effects.moves, effects.watches,
+            effects.watches,
         )  # fmt: skip
         self._pending: Final = (
             self.work.begun, *owner.pending, owner.table.changed, owner.table.with_files,
@@ -296,11 +295,6 @@ class CallHandler:
             self._out.close_caller(address)
         for key in _taken(effects.removals):
             self._outside.remove(key)
-        for name in _taken(effects.unlinks):
-            if name not in self.owner.given.links:
-                self._outside.links.remove(name, now)
-        for call in _taken(effects.moves):
-            self._outside.links.move(call, partial(self.owner.on_moved, call))
 
     # --- time ---
 
@@ -532,7 +526,6 @@ class CallHandler:
         for address in self.owner.sessions.by_address:  # their statuses did not count meanwhile
             self.owner.sessions.on_alive(address, now)
         self.executors.on_restored(now)
-        self._effects.unlinks += self._outside.links.names()  # those of restored calls will stay
 
     # --- reports ---
 

@@ -34,7 +34,6 @@ from ray_sched.core.slices import SLICE, LongWork, Work
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KvsError, NoResourcesError, RaySchedError
 from ray_sched.ingress.forwarding import InLoop, Outlets
 from ray_sched.ingress.job_file import JobFile
-from ray_sched.ingress.linked_files import LinkedFiles
 from ray_sched.ingress.request_ports import AnyReply, Peer
 from ray_sched.observe.logs import fields
 from ray_sched.observe.metrics import Sample
@@ -58,8 +57,6 @@ Message = tuple[Address, bytes, bytes]
 
 
 class JobOutside(Protocol):
-    links: LinkedFiles
-
     def reply(self, peer: Peer, reply: Reply) -> None: ...
 
     def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:

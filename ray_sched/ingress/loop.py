@@ -40,7 +40,6 @@ from ray_sched.ingress.executor_sender import LINGER_MS, ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, Outlets, ReportForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.held_requests import Handle, HeldRequests
-from ray_sched.ingress.linked_files import LinkedFiles
 from ray_sched.ingress.local_peers import LocalPeers
 from ray_sched.ingress.mailbox import Mailbox
 from ray_sched.ingress.request_ports import (
@@ -117,7 +116,6 @@ class IngressLoop:
         self.counts = Counts()
         self._on_failure = on_failure
         self.mailbox: Mailbox[Callable[[float], None]] = Mailbox()
-        self.links = LinkedFiles(config, self.mailbox.put)
 
         group = config.group_name
         self._scheduler = ActorClient(group, names.SCHEDULER)
@@ -209,7 +207,6 @@ class IngressLoop:
         if self._has_own_file:
             remove_store(self._files.jobs.path)
         self._files.programs.close(forget=True)
-        self.links.close()
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the Ingress's part of `ray-sched status`."""
@@ -426,7 +423,6 @@ class IngressLoop:
         self.calls.tick(now)
         self._writer.retry()
         self._near.renew()
-        self.links.tick(now)
         self.calls.flush(now)
         for peer in self._held.waiting_clients(now):
             self.reply(peer, Reply(b""))

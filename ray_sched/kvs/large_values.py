@@ -13,7 +13,7 @@ from typing import Final
 
 from ray_sched.blobs.shared_files import Content
 from ray_sched.kvs.store_file import Batch, StoreFile
-from ray_sched.kvs.value_files import ValueFiles
+from ray_sched.kvs.value_files import ValueFiles, version_of
 from ray_sched.kvs.value_parts import NoTransferError, StoredParts, new_version, split, split_file
 
 OVERHEAD_BYTES: Final = 500
@@ -64,7 +64,7 @@ class LargeValues:
 
     def _describe_file(self, number: int, content: Content) -> StoredParts:
         parts = self._linked[number] = split_file(content)
-        return self.describe(number, len(parts), sum(map(len, parts)))._replace(version=content.note)
+        return self.describe(number, len(parts), sum(map(len, parts)))._replace(version=version_of(content))
 
     def counted(self, size: int) -> int:
         """Return how much a value of this size counts against the store's limit."""
@@ -97,7 +97,7 @@ class LargeValues:
         if self.files is None or self.files.are_only_copies:
             return stored
         content = self.files.add(stored.number, name)
-        return stored if content is None else stored._replace(version=content.note)
+        return stored if content is None else stored._replace(version=version_of(content))
 
     def end_batch(self) -> None:
         """Free the memory of the parts that the batch has committed, or has failed to commit."""

@@ -47,7 +47,6 @@ def _new_file(pieces: Sequence[memoryview]) -> str:
     size = shared_files.size_of(pieces)
     with contextlib.suppress(OSError):
         with shared_files.new_file(reuses=shared_files.spares_for(size)) as (file, name):
-            shared_files.trim(file, size)
             shared_files.write_pieces(file, [pieces[:1], pieces[1:]], new_version())
         return name
     return ""
@@ -66,9 +65,15 @@ def open_left_out(
         return lattice.value if isinstance(lattice, LWW) and lattice.version == value.version else None
 
     origins = [value.origin] if value.origin and may_connect else []
-    path = f"{folder_of(kvs.host)}/{os.path.basename(value.file)}" if value.file and _is_near(kvs) else ""
-    ref = Ref(Kind.STORED, value.file, origins, key, value.size, version=value.version, path=path)
+    ref = Ref(
+        Kind.STORED, value.file, origins, key, value.size, version=value.version, path=path_of(kvs, value)
+    )
     return reader.find_or_fetch(ref, from_store)
+
+
+def path_of(kvs: KvsClient, value: LeftOut) -> str:
+    """Return where the file of a large value would be; "" on another machine than the store's."""
+    return f"{folder_of(kvs.host)}/{os.path.basename(value.file)}" if value.file and _is_near(kvs) else ""
 
 
 def object_in(lattice: Lattice) -> Any:

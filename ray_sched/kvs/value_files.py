@@ -3,6 +3,9 @@
 A writer on the store's machine leaves a file (`shared_files`), and the store makes a hard link to it. Readers
 on that machine map the file. Others fetch it from this folder's server, or from each other (`copies.py`).
 
+The file of `put` or `share` has the value in its parts, and the version as its note. The file of an argument
+has no note, and is the value as a whole.
+
 In a temporary store, the file is the only copy: it outlives the store's process, and counts against
 `kvs.max_bytes`. A persistent store has the value on disk, too, and drops its oldest files for new ones.
 """
@@ -12,11 +15,13 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from typing import Final
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.shared_memory import address_path
+from ray_sched.kvs.value_parts import new_version
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
 FILE_BYTES: Final = 1 << 19
@@ -35,6 +40,11 @@ def folder_of(host: str) -> str:
 def name_of(number: int, version: int) -> str:
     """Return the name of a large value's file, whether or not it has one."""
     return f"{number}-{version:x}"
+
+
+def version_of(content: Content) -> int:
+    """Return the version of a value in `ValueFiles.contents`."""
+    return int(content.path.rpartition("-")[2], 16)
 
 
 class ValueFiles:
@@ -57,12 +67,14 @@ class ValueFiles:
                 self.contents[int(file.name.partition("-")[0])] = Content(file.path)
 
     def add(self, number: int, name: str) -> Content | None:
-        """Link a writer's file. Return None if it is not here, is no stored value, or does not fit."""
+        """Link a writer's file. Return None if it is not here, or does not fit."""
         with contextlib.suppress(OSError, ValueError):
             written = shared_files.content_of(name)
-            is_value = len(written.parts) == 2 and written.note and len(written.whole) <= MAX_VALUE_BYTES
-            if is_value and self._create_folder() and self._make_space(len(written.whole)):
-                path = f"{self._folder}/{name_of(number, written.note)}"
+            size = len(written.whole)
+            if size <= MAX_VALUE_BYTES and self._create_folder() and self._make_space(size):
+                path = f"{self._folder}/{name_of(number, written.note or new_version())}"
+                with open(written.path, "r+b") as file:
+                    shared_files.trim(file.fileno(), size)
                 shared_files.link(name, path)
                 self.contents[number] = Content(path)
         return self.contents.get(number)
@@ -82,7 +94,7 @@ class ValueFiles:
         """Return a file by its name. Raises FileNotFoundError."""
         number = name.partition("-")[0]
         content = self.contents.get(int(number)) if number.isdecimal() else None
-        if content is None or name_of(int(number), content.note) != name:
+        if content is None or os.path.basename(content.path) != name:
             raise FileNotFoundError(name)
         return content
 

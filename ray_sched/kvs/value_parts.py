@@ -28,8 +28,9 @@ def split(content: bytes) -> list[bytes]:
 
 
 def split_file(content: Content) -> list[memoryview]:
-    """Return the parts of a value in shared memory, without copying them."""
-    return [each[at : at + PART_BYTES] for each in content.parts for at in range(0, len(each), PART_BYTES)]
+    """Return the parts of a value in shared memory, without copying them. See `value_files.py`."""
+    pieces = content.parts if content.note else [content.whole]
+    return [each[at : at + PART_BYTES] for each in pieces for at in range(0, len(each), PART_BYTES)]
 
 
 def new_version() -> int:
@@ -57,7 +58,7 @@ class StoredParts(NamedTuple):
     read: Callable[[int], bytes]
     """Returns a part. Raises KvsError, and NoTransferError if the value has been deleted."""
     version: int
-    """The note of the value's file in shared memory. Without one it is random, and a restart changes it."""
+    """The version of the value's file. Without a file it is random, and a restart changes it."""
 
 
 class LargeLWW(LWW):

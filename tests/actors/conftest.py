@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from functools import partialmethod
 from pathlib import Path
 from typing import Any
 
@@ -30,12 +31,13 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 def machine(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Machine]:
-    def noting(kvs: KvsClient, key: str, *rest: Any, put: Any = KvsClient.put_expiring) -> None:
+    def noting(kvs: KvsClient, put: Any, key: str, *rest: Any) -> None:
         machine.written += [key] * key.startswith(GIVEN)
         put(kvs, key, *rest)
 
     own_files._by_sample.clear()  # an earlier test's files can be reused until they are collected
     with ExitStack() as stack:
         machine = Machine(stack, tmp_path, is_durable=getattr(request, "param", False))
-        monkeypatch.setattr(KvsClient, "put_expiring", noting)
+        for name in "put_expiring", "put_file":
+            monkeypatch.setattr(KvsClient, name, partialmethod(noting, getattr(KvsClient, name)))
         yield machine

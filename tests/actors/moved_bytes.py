@@ -76,7 +76,6 @@ class Machine:
         self.config = config = Config(host=HOST).replace(**settings)
         actors = stack.enter_context(group(config))
         policy, self.ingress = actors[names.POLICY], actors[names.INGRESS]._loop.calls
-        self.links = actors[names.INGRESS]._loop.links
         executor = ExecutorServer(config, 0)
         executor.start()
         stack.callback(executor.stop)

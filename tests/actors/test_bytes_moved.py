@@ -24,7 +24,7 @@ import pytest
 
 import ray_sched
 from ray_sched.blobs import shared_files, transfers
-from ray_sched.blobs.reader import Reader
+from ray_sched.blobs.reader import Reader, Ref
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
 from ray_sched.client.options import DEFAULTS, Options
@@ -33,6 +33,8 @@ from ray_sched.client.values.argument_files import ArgumentFiles
 from ray_sched.core.calls.destination import GIVEN, LONG_CALL_S, ONCE, RESULTS
 from ray_sched.kvs import store
 from ray_sched.kvs.lattices import MultiCausal, VectorClock
+from ray_sched.kvs.transfers import Downloads
+from ray_sched.kvs.value_files import folder_of
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import dumps
 from ray_sched.web.http_calls import HttpCalls, json_of_state, state_of
@@ -296,7 +298,7 @@ def check_through_store(machine: Machine, work: Callable[[], int]) -> None:
     results = []
     moved = moved_by(lambda: results.append(work()))
     assert results == [SIZE // 8]
-    assert SIZE < moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert SIZE < moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
     assert len(machine.written) == 1
     eventually(lambda: not machine.given_keys(), "the argument is freed")
 
@@ -334,7 +336,7 @@ def test_an_argument_moves_nothing(machine: Machine) -> None:
 
 def test_the_argument_of_a_call_with_a_key_moves_nothing(machine: Machine) -> None:
     assert moved_by(lambda: machine.total.options(key="once")(VALUES).result(WAIT_S)).in_all < OVERHEAD
-    eventually(lambda: not machine.links.names(), "the argument is freed")
+    eventually(lambda: not machine.given_keys(), "the argument is freed")
 
 
 KILLED_AFTER_ITS_CALLS = f"""
@@ -358,7 +360,7 @@ os.kill(os.getpid(), 9)
 
 
 @pytest.mark.parametrize("space", [1.0, 0.0], ids=["store", "message"])
-def test_linked_arguments_outlive_their_program(
+def test_the_arguments_of_calls_with_keys_outlive_their_program(
     machine: Machine, space: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "MAX_WITH_GIVEN", space)
@@ -366,11 +368,11 @@ def test_linked_arguments_outlive_their_program(
     command = [sys.executable, "-c", KILLED_AFTER_ITS_CALLS, str(tmp_path / "killed")]
     assert subprocess.run(command, check=False, timeout=WAIT_S).returncode == -9
     shared_files.remove_abandoned()
-    linked = machine.links.names()
+    stored = [key for given in machine.ingress.owner.given.of.values() for key in given.keys]
     (tmp_path / "killed").touch()
     assert [machine.client.future(key).result(WAIT_S) for key in ("function", "dag")] == [1_000_000, 20_000]
-    assert len(linked) == len(machine.written) == 2
-    eventually(lambda: not (machine.links.names() or machine.given_keys()), "the arguments are freed")
+    assert len(stored) == space, "the smaller argument is in the message"
+    eventually(lambda: not machine.kvs.existing(stored), "the arguments are freed")
 
 
 @durable
@@ -420,9 +422,21 @@ def test_an_argument_keeps_its_future_when_it_moves_into_the_message(machine: Ma
     assert asyncio.run(in_loop()).result(WAIT_S) == SIZE // 8 + 1
 
 
-@durable
-def test_the_argument_of_a_job_goes_through_the_store(machine: Machine) -> None:
-    check_through_store(machine, lambda: machine.total.enqueue(VALUES).result(WAIT_S))
+@pytest.mark.parametrize("machine", [False, True], ids=["temporary", "durable"], indirect=True)
+@pytest.mark.parametrize("is_near", [True, False], ids=["one machine", "another machine"])
+def test_the_argument_of_a_job_is_the_file_of_the_store(
+    machine: Machine, is_near: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def only_in_store(reader: Reader, ref: Ref, here: Any = Reader._here) -> Content | None:
+        return here(reader, ref) if is_near and ref.path else None  # as if the program had exited
+
+    monkeypatch.delattr(Downloads, "part")
+    monkeypatch.setattr(Reader, "_here", only_in_store)
+    results, copies = [], machine.client.peer.is_durable + (not is_near)
+    moved = moved_by(lambda: results.append(machine.total.enqueue(VALUES).result(WAIT_S)))
+    assert results == [SIZE // 8]
+    assert 0 < moved.in_all - copies * SIZE < OVERHEAD and len(machine.written) == 1
+    eventually(lambda: not (machine.given_keys() or os.listdir(folder_of(HOST))), "the argument is freed")
 
 
 @pytest.mark.parametrize("way", ["no files", "one connection"])
@@ -477,7 +491,7 @@ def test_stored_arguments_are_as_they_were_given(machine: Machine) -> None:
     assert len(machine.written) == 2
 
 
-@durable
+@pytest.mark.parametrize("machine", [False, True], ids=["temporary", "durable"], indirect=True)
 def test_a_failed_job_holds_its_argument_for_a_retry(machine: Machine, tmp_path: Path) -> None:
     total = machine.client.function(lambda values, path: path.read_text() or int(values.sum()))
     job = total.enqueue(VALUES, tmp_path / "mended")

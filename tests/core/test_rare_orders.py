@@ -32,7 +32,6 @@ from tests.world.messages import ADDRESS, CHAIN, CLIENT, DIAMOND, RUNNING, heade
 from tests.world.pipelines import Pipelines, inputs_of, ip
 
 EXECUTOR = "10.0.0.1", 0
-WITHOUT_LINKS: dict[str, Any] = {"key": "", "link_files": False}
 
 
 @pytest.fixture
@@ -161,7 +160,7 @@ def test_a_new_job_cannot_need_a_stand_in_whose_large_result_is_freed(stopped: H
 
 def test_no_call_waits_for_the_arguments_of_a_dead_client() -> None:
     group = Group(1)
-    submit(group, "a", key="k", link_files=False)
+    submit(group, "a", key="k")
     group.end(group.runs[0], pb.Outcome.NOT_SHARED)
     assert isinstance(group.calls["a"].state, NeedsArguments)
     group.owner.results.depart(CLIENT, group.now)
@@ -171,11 +170,11 @@ def test_no_call_waits_for_the_arguments_of_a_dead_client() -> None:
 
 def test_a_client_that_counts_as_dead_cannot_get_a_call_accepted_twice() -> None:
     group = Group(1)
-    submit(group, "a", **WITHOUT_LINKS)
+    submit(group, "a", key="")
     group.owner.results.depart(CLIENT, group.now)
     group.end(group.runs[0], pb.Outcome.NOT_SHARED)
     assert group.calls["a"].state.error == PROGRAM_GONE
-    submit(group, "a", **WITHOUT_LINKS)
+    submit(group, "a", key="")
     assert len(group.runs) == 1
 
 

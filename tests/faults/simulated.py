@@ -158,7 +158,7 @@ class Simulation:
             self._plan_fault(world.now + rng.random() * FAULTY_S)
         if self.features.has_many_streams:
             world.after(rng.uniform(0.5, 1.0) * FAULTY_S, self._kill_behind_answers)
-        if self.features.has_links and rng.random() < 0.7:
+        if self.features.has_keyed_files and rng.random() < 0.7:
             self.programs[0].after(rng.uniform(0.5, 1.0) * FAULTY_S, self.programs[0].die)
         if world.jobs:
             for _ in range(rng.randint(1, 3)):
@@ -292,7 +292,7 @@ class Simulation:
             retry_on=(KeyError,) if sometimes(0.3) else (Exception,),
             time_limit_s=5.0 if sometimes(0.1) else None,
             priority=rng.randint(-1, 1) if sometimes(0.3) else 0,
-            key=token if sometimes(0.5 if features.has_links else 0.2) else None,
+            key=token if sometimes(0.5 if features.has_keyed_files else 0.2) else None,
             detached=sometimes(0.5 if features.is_durable or features.has_outside_waits else 0.2),
         )
         if self.world.limits and not (is_cloudburst or continuation):
@@ -314,7 +314,7 @@ class Simulation:
             and not result_key
             and sometimes(0.9 if features.has_many_streams else 0.3)
         )
-        has_files = not (result_key or continuation) and sometimes(0.7 if features.has_links else 0.3)
+        has_files = not (result_key or continuation) and sometimes(0.7 if features.has_keyed_files else 0.3)
         if like is not None:
             name, continuation, options, result_key = like.name, like.continuation, like.options, ""
             is_stream, has_files = like.is_stream, like.has_files

@@ -8,13 +8,11 @@ from typing import Any, Final
 
 from ray_sched.client.values import large_arguments
 from ray_sched.client.values.large_arguments import LargeArguments
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import Header
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.runs.requests import RunRequest
-from ray_sched.core.values.arguments import given_in
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.faults.simulated_world import Work, World, require
-from tests.world.ingress import PlayedLinks
 
 
 def _without_files(header: Header, arguments: bytes) -> bytes:
@@ -49,39 +47,11 @@ STAND_INS: Final = (
 )
 
 
-class Links(PlayedLinks):
-    """As `LinkedFiles`. A move takes a while, and ends with the process of the Ingress."""
-
-    def __init__(self, world: World) -> None:
-        super().__init__()
-        self._world = world
-
-    def move(self, call: Call, then: Callable[[bytes | None, float], None]) -> None:
-        world, header, arguments = self._world, call.header, call.arguments
-        delay_s = world.rng.choice([0.002, 0.5])
-        world.ingress.after(delay_s, lambda: then(self._moved(call.id, header, arguments), world.now))
-
-    def _moved(self, id: str, header: Header, arguments: bytes) -> bytes | None:
-        world, store = self._world, self._world.store
-        if (name := world.work_in(arguments).token) not in self.linked:
-            return None
-        world.seen["the Ingress moves a linked file"] += 1
-        if world.now < max(store.down_until, store.full_until):
-            return _without_files(header, arguments)
-        store.put(key := f"{GIVEN}{id}-linked", name.encode())
-        given: Any = (cb.DagCall if header.is_dag else cb.Arguments).FromString(arguments)
-        for each in given.function_args.values() if header.is_dag else [given]:
-            for value in [value for value in each.values if value.shared]:
-                value.blob.key = key
-        return bytes(given.SerializeToString(deterministic=True))
-
-
 def are_readable(request: RunRequest, work: Work, world: World, is_near: bool) -> bool:
     """Return whether an executor finds the large arguments of a run."""
     for value in [value for each in request.all_arguments() for value in each.values if value.shared]:
         if not value.blob.key:
-            is_safe = not work.is_kept or _is_linked(request, value.shared, world)
-            require(is_safe, "a kept call needs no file of its program", work)
+            require(not work.is_kept, "a kept call needs no file of its program", work)
             return is_near and _has_file(request.id, work, world)
         world.seen["an executor reads a large argument from the store"] += 1
         world.store.expire()
@@ -92,15 +62,6 @@ def are_readable(request: RunRequest, work: Work, world: World, is_near: bool) -
         require(is_there or not is_wanted or may_be_lost, "a stored argument stays for its call", work)
         return is_there
     return True
-
-
-def _is_linked(request: RunRequest, name: str, world: World) -> bool:
-    """A run may come late, when its call has ended or has other arguments."""
-    ingress = world.ingress
-    call = ingress.calls.get(request.id.partition("/")[0]) if ingress.is_up else None
-    given = call and not call.has_ended and given_in(call.header, call.arguments)
-    is_late = not (given and given.in_program)
-    return world.features.has_links and (name in ingress.links.linked or is_late)
 
 
 def _is_wanted(request: RunRequest, key: str, world: World) -> bool:
@@ -134,7 +95,6 @@ def check_files_freed(world: World, programs: Sequence[Any]) -> None:
 def check_freed(world: World, programs: Sequence[str]) -> None:
     """The Ingress has no calls any more. What is lost with a message or a process expires, so this looks
     only at the `programs` that have run until the end."""
-    require(not world.ingress.links.linked, "a link that nobody needs is removed")
     if not (world.seen["the Ingress is killed"] or world.had_faulty_messages or world.had_broken_connections):
         world.ingress.job_file.renew_uses(set(), world.time())
         world.store.expire()

@@ -22,7 +22,6 @@ from ray_sched.wire import kinds
 from ray_sched.wire.codec import Reply, refusal
 from ray_sched.wire.internal_pb2 import ThreadStatus
 from tests.faults import simulated_table as table
-from tests.faults.simulated_arguments import Links
 from tests.faults.simulated_executors import Executor
 from tests.faults.simulated_journal import Journal, Killed, Rules
 from tests.faults.simulated_limits import LIMITS
@@ -51,7 +50,6 @@ class SimulatedIngress(Process, ingress.HandlerHarness):
         Process.__init__(self, world)
         ingress.HandlerHarness.__init__(self, config)
         self.journal = Journal(world)
-        self.links = Links(world)
         self.rules = Rules(world)
         self.unwritten = 0
         self.job_file: files.JobsInMemory = world.jobs.disk if world.jobs else files.JobsInMemory()

@@ -254,7 +254,9 @@ class Rules:
         else:
             work.renewals += bool(work.options.key)
             may_be_cancelled = any(each.may_be_cancelled for each in work.lineage())
-            has_lost_files = work.are_files_gone and not (work.is_kept and self._world.features.has_links)
+            has_lost_files = work.are_files_gone and not (
+                work.is_kept and self._world.features.has_keyed_files
+            )
             has_cause = may_be_cancelled if end.outcome == pb.Outcome.CANCELLED else has_lost_files
             rule = "only a call that is cancelled or has lost its files does not run"
             require(has_cause, rule, work, end.error)

@@ -270,7 +270,7 @@ class Program(Process):
         )
         files = self.calls.large_arguments.files
         files.in_files = world.rng.random() < 0.7
-        files.access = "linked" if world.features.has_links and not world.jobs else "local"
+        files.access = "local"
         self.calls.channel.answers._presence = itself
         world.callers[self.reply_to] = self
         self.start()

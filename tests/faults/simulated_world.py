@@ -79,8 +79,8 @@ class Features(NamedTuple):
     """With pipelines, some of their items have large results."""
     has_outside_waits: bool = False
     """Functions wait for calls that programs have made."""
-    has_links: bool = False
-    """Many calls have idempotency keys and files, which the Ingress links. Not with `kvs.path`."""
+    has_keyed_files: bool = False
+    """Many calls have idempotency keys and files, and a program dies. Not with `kvs.path`."""
     has_pauses: bool = False
     """An operator pauses a name, and resumes it later."""
     has_erratic_policy: bool = False
@@ -94,7 +94,7 @@ class Features(NamedTuple):
         rng = random.Random(f"features {seed}")
         shares = 0.7, 0.6, 0.4, 0.35, 0.35, 0.3, 0.1, 0.2, 0.3, 0.6
         features = cls(*[seed // 8 % 2 == 1 and rng.random() < share for share in shares])
-        return features._replace(has_links=features.has_links and not features.is_durable)
+        return features._replace(has_keyed_files=features.has_keyed_files and not features.is_durable)
 
 
 class ViolationError(AssertionError):

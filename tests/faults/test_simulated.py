@@ -28,7 +28,6 @@ from ray_sched.core.runs.outcomes import Outcomes
 from ray_sched.core.scheduling.batch import Batcher
 from ray_sched.core.scheduling.filters import Filters
 from ray_sched.core.scheduling.function_queues import FunctionQueues
-from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.callers import Callers
 from ray_sched.core.values.pacing import Pacing
@@ -155,11 +154,11 @@ def test_the_guarantees_hold_with_sizes() -> None:
     assert SEEDS < USUAL_SEEDS or seen["calls with sizes fill a node"]
 
 
-def test_the_guarantees_hold_with_linked_files() -> None:
+def test_the_guarantees_hold_with_files_and_idempotency_keys() -> None:
     seen: Counter[str] = Counter()
     for seed in range(SEED, SEED + SEEDS // 4):
-        seen += simulate(seed, features=Features(has_links=True)).world.seen
-    assert SEEDS < USUAL_SEEDS or seen["the Ingress moves a linked file"]
+        seen += simulate(seed, features=Features(has_keyed_files=True)).world.seen
+    assert SEEDS < USUAL_SEEDS or seen["an executor reads a large argument from the store"]
 
 
 @pytest.mark.parametrize(("seed", "features"), [(SEED, Features()), (SEED, DELAYED)])
@@ -194,14 +193,6 @@ class Bug(NamedTuple):
 BUGS = {
     "one retry too many": Bug(
         attempts, "_has_attempts_left", "< call.header.retries", "<= call.header.retries", "runs more often"
-    ),
-    "the Ingress does not use its links": Bug(
-        GivenValues,
-        "move_linked",
-        "not self.links_of(call)",
-        "True",
-        "lost its files",
-        Features(has_links=True),
     ),
     "a restart forgets sizes": Bug(
         Recovery,

@@ -15,6 +15,7 @@ import pytest
 
 from ray_sched.blobs import transfers
 from ray_sched.blobs.machine_cache import MachineCache
+from ray_sched.blobs.own_files import OwnFile
 from ray_sched.blobs.reader import Kind, Ref
 from ray_sched.blobs.transfers import BlobServer, Fetcher
 from ray_sched.config import Config
@@ -183,3 +184,13 @@ def test_a_file_counts_against_the_limit_of_a_temporary_store(group: Group) -> N
     with pytest.raises(KvsError, match="full"):
         group.put(1)
     eventually(lambda: not os.listdir(folder_of(IP)), "the file is removed")
+
+
+def test_the_file_of_an_argument_is_a_value_that_outlives_the_process_of_the_store(group: Group) -> None:
+    file = OwnFile.write([memoryview(b"pickle"), memoryview(os.urandom(8 * COUNT))])
+    whole = bytes(file.content().whole)
+    group.kvs.put_file("key", file.name, 0)
+    del file
+    assert [bytes(each.whole) for each in group.files.contents.values()] == [whole]
+    group.restart()
+    assert group.kvs.get_bytes("key") == whole

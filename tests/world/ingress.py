@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import functools
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from ray_sched.config import Config
-from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.catalog import plans
 from ray_sched.core.catalog.dag_plans import Plan, plan_of
@@ -57,21 +56,6 @@ class PlayedPorts:
         return changes
 
 
-class PlayedLinks:
-    """Stands in for `LinkedFiles`. A test ends the `moves`."""
-
-    def __init__(self) -> None:
-        self.linked: set[str] = set()
-        self.moves: dict[str, Callable[[bytes | None, float], None]] = {}
-        self.add, self.names = self.linked.update, self.linked.copy
-
-    def remove(self, name: str, now: float) -> None:
-        self.linked.discard(name)
-
-    def move(self, call: Call, then: Callable[[bytes | None, float], None]) -> None:
-        self.moves[call.id] = then
-
-
 class _Sender:
     """Passes each message to the harness at once, so no channel is ever full."""
 
@@ -97,7 +81,6 @@ class HandlerHarness:
 
     def __init__(self, config: Config) -> None:
         self.config = config
-        self.links = PlayedLinks()
         self.events: list[object] = []
         """What the handler has for the Policy."""
 

@@ -108,7 +108,7 @@ class Calls:
         )
         is_near = peer.reads_local_files and self.connection.is_near
         ip = contact.open_ip if peer.fetches_files else ""
-        files = ArgumentFiles(is_near, ip, may_be_linked=peer.links_files, users=contact.users)
+        files = ArgumentFiles(is_near, ip, users=contact.users)
         self.large_arguments: LargeArguments = LargeArguments(contact, self.channel, files)
         self.sender: Sender = Sender(
             self.channel,

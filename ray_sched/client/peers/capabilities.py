@@ -66,14 +66,6 @@ class Peer:
     def __init__(self, *, is_durable: bool = False) -> None:
         self.is_durable = is_durable
 
-    @property
-    def links_files(self) -> bool:
-        """Whether the scheduler keeps the files of a call with an idempotency key that are on its machine.
-
-        In a durable group, such a call survives a failure of that machine, and a link does not.
-        """
-        return self.takes_stored_arguments and not self.is_durable
-
     # --- refusing what it lacks ---
 
     def why_not(self, feature: Feature) -> str:

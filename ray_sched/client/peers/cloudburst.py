@@ -60,7 +60,7 @@ def own_peer(config: Config) -> Peer:
     The actor starts before any executor, and Cloudburst executors may join later.
     """
     peer = MixedPeer(is_durable=bool(config.kvs.path))
-    peer.takes_stored_jobs = peer.is_durable and config.has_own_store
+    peer.takes_stored_jobs = config.has_own_store
     peer.max_message_bytes = config.scheduler.max_message_bytes
     return peer
 

@@ -24,7 +24,7 @@ _SEPARATE: Final = own_files.Sharing()
 _REUSING: Final = own_files.Sharing(reuses=True)
 _FOR_STORE: Final = own_files.Sharing(reuses=True, for_store=True)
 _BESIDE_STORE: Final = own_files.Sharing(least_bytes=own_files.STORED_BYTES)
-"""The store gets the arguments in any case. A file saves the executors of this machine the download."""
+"""The store links these files, and the executors of its machine map them."""
 
 
 def call_type(options: Options, *, has_result_key: bool = False) -> CallType:
@@ -36,15 +36,13 @@ def call_type(options: Options, *, has_result_key: bool = False) -> CallType:
 class ArgumentFiles:
     """Decides whether a client's new calls use files, and serves these. Thread-safe."""
 
-    def __init__(
-        self, is_near: bool, ip: str, *, may_be_linked: bool = False, users: Users = ALL_USERS
-    ) -> None:
+    def __init__(self, is_near: bool, ip: str, *, users: Users = ALL_USERS) -> None:
         """`is_near` is True if the scheduler is on this machine. Executors connect to `ip`, if it is set."""
         self._users = users
         self._ip = ip if ip and shared_folder() is not None else ""
         self.in_files = is_near or bool(self._ip)
         """Whether new calls may use files."""
-        self.access: Files = ("linked" if may_be_linked else "local") if is_near else "remote"
+        self.access: Files = "local" if is_near else "remote"
         self.may_travel = not is_near
         """Whether the files are likely to go to another machine."""
         self.reuses = False
@@ -70,9 +68,10 @@ class ArgumentFiles:
         reuses = self.reuses and call == "plain"
         if not self.needs_store(call):
             return _REUSING if reuses else _SEPARATE
-        if call == "idempotency key" and self.in_files and self.access == "local":
-            return _BESIDE_STORE
         may_wait_for_store = running_loop() is None
+        is_kept = call == "idempotency key" or (call == "job" and may_wait_for_store)
+        if is_kept and self.in_files and self.access == "local":
+            return _BESIDE_STORE
         return _FOR_STORE if reuses and may_wait_for_store else False
 
     def serve(self) -> None:

@@ -30,7 +30,6 @@ from ray_sched.client.transport.connection import OnReply
 from ray_sched.client.values.argument_files import ArgumentFiles, call_type
 from ray_sched.client.values.argument_routes import (
     FILES,
-    LINKED_FILES,
     MESSAGE,
     MESSAGE_THEN_STORE,
     STORE,
@@ -51,6 +50,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.values.blob_names import STORED_S
 from ray_sched.errors import BadMessageError, KvsError, RaySchedError
+from ray_sched.kvs.value_files import FILE_BYTES
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import parse
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
@@ -113,10 +113,8 @@ class LargeArguments:
             if route in (MESSAGE, MESSAGE_THEN_STORE):
                 _move_to_message(large)
             large.route = route
-        large.needs_program = large.route in (FILES, LINKED_FILES)
-        if route == LINKED_FILES:
-            call.change_header(link_files=True)
-        elif large.keys or route == MESSAGE_THEN_STORE:
+        large.needs_program = large.route == FILES
+        if large.keys or route == MESSAGE_THEN_STORE:
             call.change_header(has_files=True)
         if route == MESSAGE_THEN_STORE:
             large.header = call.header
@@ -129,8 +127,7 @@ class LargeArguments:
         return self.files.access if are_readable and are_wanted else "none"
 
     def _store_for(self, call: PendingCall) -> Store:
-        # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
-        if (call.options.detached and not self._peer.is_durable) or not self._takes_stored(call.header):
+        if not self._takes_stored(call.header):
             return "none"
         return "now" if self._may_wait(even_in_loop=call.mode.blocks_caller) else "later"
 
@@ -294,13 +291,18 @@ class LargeArguments:
         _check_size(file.size)
         if file.is_reused and self.shared is not None:
             return self.shared.key_of(file)
-        return self._put(large, bytes(file.content().whole))
+        if file.size < FILE_BYTES or not file.content().path:
+            return self._put(large, bytes(file.content().whole))
+        self._kvs.put_file(key := self._new_key(large), name, STORED_S)
+        return key
 
     def _put(self, large: SentArguments, content: bytes) -> str:
         _check_size(len(content))
-        key = f"{GIVEN}{large.id}-{next(self.numbers)}"
-        large.keys.append(key)
-        self._kvs.put_expiring(key, content, STORED_S)
+        self._kvs.put_expiring(key := self._new_key(large), content, STORED_S)
+        return key
+
+    def _new_key(self, large: SentArguments) -> str:
+        large.keys.append(key := f"{GIVEN}{large.id}-{next(self.numbers)}")
         return key
 
     # --- freeing ---

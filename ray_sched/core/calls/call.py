@@ -60,7 +60,6 @@ class Holder(str, Enum):
     ROW = "its row, which is not persisted yet"
     JOB = "a job whose row needs its result"
     WRITE = "a write of its result to the store"
-    MOVE = "a write of its large arguments to the store"
     EXECUTOR = "a Cloudburst executor"
     TIME = "its retention period"
 

@@ -69,10 +69,6 @@ class Effects:
     """Error values to store for calls that may have a result after all (see `kvs/fallback_error.py`)."""
     removals: list[str] = field(default_factory=list)
     """The store keys to remove."""
-    unlinks: list[str] = field(default_factory=list)
-    """Hard links to argument files that no call needs any more. Check again before removing one."""
-    moves: list[Call] = field(default_factory=list)
-    """The calls whose linked files have to go to the store. `CallOwner.on_moved` is called afterwards."""
     probes: list[Address] = field(default_factory=list)
     """Silent executors to connect to. If one greets the new connection, `Sessions.on_alive` is called."""
     watches: list[str] = field(default_factory=list)

@@ -240,4 +240,3 @@ def _drop_files(fields: pb.CallHeader, *, has_stored: bool) -> None:
     fields.has_files = has_stored
     fields.has_replaced_files = True
     fields.origin = ""
-    fields.link_files = False

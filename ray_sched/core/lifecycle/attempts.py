@@ -227,8 +227,7 @@ class Attempts:
         if isinstance(call.state, Sent) and self._given.note_miss(whole, call, now):
             self.give_back(call, now)
             return
-        is_moving = not into_message and self._given.move_linked(whole, now)
-        if not self._has_client(whole) and not is_moving:
+        if not self._has_client(whole):
             self._results.keep([whole], now)  # a program that was only out of reach may send it again
             self.fail(call, Outcome.NOT_RUN, PROGRAM_GONE, failure(PROGRAM_GONE), now)
         elif whole.header.caller and not whole.has_ended:

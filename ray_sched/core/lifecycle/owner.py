@@ -15,7 +15,7 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.call_data import CallData
-from ray_sched.core.calls.call import Call, CallerId, Header, Holder
+from ray_sched.core.calls.call import Call, CallerId, Header
 from ray_sched.core.calls.notices import StepEnded, ToAdmit, ToDelay, ToPlace, Unsendable
 from ray_sched.core.calls.sessions import ExecutorSession
 from ray_sched.core.calls.states import NeedsArguments, Queued
@@ -205,22 +205,8 @@ class CallOwner(CallData):
         self._acceptance.replace_arguments(header, id, arguments, now)
         self._pass_on(now)
 
-    def on_moved(self, call: Call, arguments: bytes | None, now: float) -> None:
-        """End one of `effects.moves`. The `arguments` need no files; they are None if the move has failed."""
-        self.given.follow_table(now)
-        is_wanted = bool(self.given.links_of(call)) and not call.has_ended
-        if arguments is not None and is_wanted:
-            self.replace_arguments(call.header, call.id, arguments, now)
-        elif arguments is not None:
-            self.given.free_unless_held(call.header, arguments, call, now)
-        elif is_wanted:
-            self.given.ask_again(call, now)
-        self.holds.release([call], Holder.MOVE, now)
-
     def stop_awaiting_arguments(self, call: Call, now: float) -> None:
         """Fail a call that waits for its large arguments, or whose step does: they will not come."""
-        if Holder.MOVE in call.holders:  # it does not need its program for them
-            return
         for each in self.dag_runs.steps_of(call) or [call]:
             if isinstance(each.state, NeedsArguments):
                 self.attempts.fail_without_arguments(each, now)

@@ -12,10 +12,6 @@ lost result again.
 | the program is gone, or no longer has them | are lost, and a call that waits for them fails |
 | the call has no use for them, and its row is final | are freed, in the program and in the store |
 
-A call with an idempotency key outlives its program. If it has `link_files`, the Ingress *links* the program's
-files before it accepts the call, which copies nothing. The values are still sent as above. But the Ingress
-does not depend on the program: it also moves them itself, from its links.
-
 This state follows from the arguments in the table of calls, so it needs no records in the journal. A job that
 is only a row holds its values through `uses`: the store does not remove them while the row needs them.
 """
@@ -24,7 +20,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -48,8 +43,6 @@ class Given:
     """The store keys of the arguments that are in the store."""
     in_program: bool
     """True if some arguments are only in files of the program."""
-    links: frozenset[str]
-    """The names of the files that the Ingress links."""
     has_missed: set[str] = field(default_factory=set)
     """The ids of the call, or of its steps, that have failed once to read the arguments."""
     is_bypassed: bool = False
@@ -65,8 +58,7 @@ def given_in(header: Header, arguments: bytes) -> Given | None:
         ]
     named = [value.blob.key for value in values] + [part.key for value in values for part in value.parts]
     keys = frozenset(key for key in named if key.startswith(GIVEN))
-    files = frozenset(value.shared for value in values if not value.blob.key)
-    return Given(keys, bool(files), files if header.fields.link_files else frozenset()) if values else None
+    return Given(keys, not all(value.blob.key for value in values)) if values else None
 
 
 def _may_keep_files(header: Header, before: Given | None) -> bool:
@@ -79,15 +71,13 @@ def _may_keep_files(header: Header, before: Given | None) -> bool:
     if header.fields.has_replaced_files:
         return True
     if before is None:
-        return header.has_files and not header.is_job  # a job is made without files
+        return header.has_files and not header.is_job  # a job's arguments leave its files at once
     return before.in_program
 
 
 class GivenValues:
     def __init__(self, table: CallTable, callers: Callers, effects: Effects) -> None:
         self.of: dict[Call, Given] = {}
-        self.links = Counter[str]()
-        """How many calls need each linked file. A call that is made again has the files of the first one."""
         self._asked_at: dict[Call, float] = {}
         """For calls in `of`: when their programs were last asked to move the arguments."""
         self._table = table
@@ -107,24 +97,13 @@ class GivenValues:
         present = given_in(call.header, call.arguments) if call.header.has_files else None
         if present is not None:
             self.of[call] = present
-            self.links.update(present.links)
-            if present.links and call.header.is_job and not call.has_ended:  # a row holds no links
-                self._move(call)
         else:
             self._asked_at.pop(call, None)
         if before is not None:
             self._effects.removals.extend(sorted(before.keys - self.keys_of(call)))
-            self._unlink(before.links)
         header = call.header
         if present is None and _may_keep_files(header, before):
             self._callers.answer((header.caller, header.reply_to), [call.id], [answer_forms.FREE], now)
-
-    def _unlink(self, names: frozenset[str]) -> None:
-        for name in sorted(names):
-            self.links[name] -= 1
-            if not self.links[name]:
-                del self.links[name]
-                self._effects.unlinks.append(name)
 
     def free_unless_held(self, header: Header, arguments: bytes, call: Call | None, now: float) -> None:
         """Remove the stored values in `arguments`, except those that `call` uses."""
@@ -135,14 +114,9 @@ class GivenValues:
     def keys_of(self, call: Call | None) -> frozenset[str]:
         return self.of[call].keys if call is not None and call in self.of else frozenset()
 
-    def links_of(self, call: Call | None) -> frozenset[str]:
-        return self.of[call].links if call is not None and call in self.of else frozenset()
-
     def kept_calls_need_files(self) -> bool:
-        """Return whether a call that outlives its program has files without links."""
-        return any(
-            given.in_program and not given.links and call.header.is_kept for call, given in self.of.items()
-        )
+        """Return whether a call that outlives its program has arguments only in its files."""
+        return any(given.in_program and call.header.is_kept for call, given in self.of.items())
 
     def note_miss(self, whole: Call, call: Call, now: float) -> bool:
         """Note that a run could not read its large arguments.
@@ -158,31 +132,6 @@ class GivenValues:
             return False
         given.has_missed.add(call.id)
         return True
-
-    def move_linked(self, call: Call, now: float) -> bool:
-        """Let the Ingress move a call's arguments. Return False if it has no links to them.
-
-        The client's other pending calls follow. Otherwise an executor would first try in vain to fetch each.
-        """
-        self.follow_table(now)
-        if not self.links_of(call) or call.has_ended:
-            return False
-        if Holder.MOVE not in call.holders:
-            self._move(call)
-            for other, given in self.of.items():
-                if given.links and other.header.caller == call.header.caller and not other.has_ended:
-                    self._move(other)
-        return True
-
-    def _move(self, call: Call) -> None:
-        if Holder.MOVE not in call.holders:
-            call.add_holder(Holder.MOVE)
-            self._effects.moves.append(call)
-
-    def ask_again(self, call: Call, now: float) -> None:
-        """Ask a call's program again to move its arguments to the store, if it was asked before."""
-        if call in self._asked_at:
-            self.ask_to_move(call, now, into_message=False)
 
     def ask_to_move(self, call: Call, now: float, *, into_message: bool) -> None:
         """Ask a call's program to move its large arguments: to the store, or else into the message."""
@@ -215,8 +164,6 @@ class GivenValues:
         """
 
         def is_abandoned(call: Call) -> bool:
-            if Holder.MOVE in call.holders:
-                return False
             caller = call.header.caller
             silent_s = now - max(self._asked_at[call], self._callers.heard_at(caller))
             return self._callers.has_departed(caller) or (silent_s >= GONE_S and not is_running(caller))

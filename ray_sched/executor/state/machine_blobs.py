@@ -30,6 +30,7 @@ from ray_sched.executor.process.memory_guard import usable_memory
 from ray_sched.journal.runtime_folder import make_again, runtime_folder
 from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.lattices import parse_lattice
+from ray_sched.kvs.objects import path_of
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.ports import blob_port
@@ -54,7 +55,7 @@ class MachineBlobs:
         self.cache = MachineCache(ip, config.executor.cache_bytes, self.log.evicted)
         self.fetcher = Fetcher(base.keys)
         self._reader = Reader(
-            self.fetcher, self._folders, self._make_copy, offer=self.offer, origins_of=self._origins_of
+            self.fetcher, self._folders, self._make_copy, offer=self.offer, locate=self._in_store
         )
         self._ip = ip
         self._kvs = base.kvs
@@ -127,14 +128,13 @@ class MachineBlobs:
     def _folders(self) -> list[ResultFolder]:
         return [self._folder()] if self.origin else []
 
-    def _origins_of(self, key: str) -> list[str]:
-        """Return the embedded store's server of files, if a value is worth a tree of copies."""
-        found = self._kvs.get_changed({key: 0}, 1)[key] if self.keeps_copies else None
-        return (
-            [found.origin]
-            if isinstance(found, LeftOut) and found.origin and found.size >= SPREAD_BYTES
-            else []
-        )
+    def _in_store(self, ref: Ref) -> Ref:
+        """Return a reference to the embedded store's file of a value. Only a very large one gets a tree."""
+        found = self._kvs.get_changed({ref.key: 0}, 1)[ref.key] if self.keeps_copies else None
+        if not isinstance(found, LeftOut) or not found.file:
+            return ref
+        origins = [found.origin] if found.size >= SPREAD_BYTES else []
+        return ref._replace(name=found.file, origins=origins, path=path_of(self._kvs, found))
 
     def offer(self, copy: Copy) -> Source | None:
         """Serve a copy to other machines, and return where they find it; None without a server."""

@@ -19,21 +19,20 @@ from ray_sched.client.values.argument_routes import (
 )
 
 TABLE = """
-plain           | remote/local/linked | *          | *               | files
+plain           | remote/local        | *          | *               | files
 plain           | none                | now        | *               | store
 plain           | none                | none/later | *               | message
-result key      | local/linked        | *          | *               | files
+result key      | local               | *          | *               | files
 result key      | none/remote         | now        | fits            | store
 result key      | none/remote         | none/later | fits            | message
-idempotency key | linked              | *          | *               | linked files
 idempotency key | none/remote/local   | now        | fits            | store
 idempotency key | none/remote/local   | none/later | fits            | message
 idempotency key | local               | now        | exceeds message | store
 idempotency key | local               | none/later | exceeds message | files
 idempotency key | local               | *          | exceeds store   | files
-job             | *                   | now        | fits            | store
-job             | *                   | later      | fits            | message, then store
-job             | *                   | none       | fits            | message
+job             | *                   | now        | *               | store
+job             | *                   | later      | *               | message, then store
+job             | *                   | none       | *               | message
 """
 """The call, its files, the store, its size, and the route."""
 
@@ -50,7 +49,6 @@ def test_the_first_route(row: str) -> None:
     ("route", "event", "expected"),
     [
         ("files", "release files", "store"),
-        ("linked files", "release files", "store"),
         ("store", "release files", "store"),
         ("message", "release files", "message"),
         ("message, then store", "accepted", "store"),

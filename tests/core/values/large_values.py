@@ -22,7 +22,7 @@ def in_file(name: str, key: str = "") -> bytes:
 
 def submit(group: Group, id: str, file: str = "", **fields: Any) -> None:
     """Make a call whose key and file are named as its id."""
-    fields = {"key": id, "has_files": True, "link_files": True, **fields}
+    fields = {"key": id, "has_files": True, **fields}
     batch = pb.Batch(header=header(**fields).raw, ids=[id], arguments=[in_file(file or id)])
     group.ask(group.handler.requests.on_submit, pb.Submit(batches=[batch]))
 
