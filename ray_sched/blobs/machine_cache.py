@@ -85,16 +85,14 @@ class MachineCache:
         return content
 
     def link(self, name: str, source: str) -> None:
-        """Cache a file that is in shared memory already. Raises OSError."""
+        """Cache a file of the store, for as long as the store has it. Raises OSError.
+
+        The link is symbolic, so that the memory of a removed value is free for the next one.
+        """
         if not self._create_folder():
             raise FileNotFoundError(name)
-        with contextlib.suppress(FileNotFoundError):
-            shared_files.make_spare(self.path_of(name))  # for the writer of the next version
-        shared_files.link_path(source, draft := f"{self._folder}/.{shared_files.new_name()}")
-        try:
-            os.rename(draft, self.path_of(name))
-        finally:
-            Path(draft).unlink(missing_ok=True)  # it stays if both names have one file
+        os.symlink(source, draft := f"{self._folder}/.{shared_files.new_name()}")
+        os.rename(draft, self.path_of(name))
         mark_used(self.path_of(name))
         self.make_space()
 
@@ -196,10 +194,14 @@ class MachineCache:
     def _files(self) -> list[_File]:
         files = []
         for entry in shared_files.files_in(self._folder):
-            with contextlib.suppress(FileNotFoundError):  # another executor has removed it
+            try:
                 status = entry.stat()
-                if status.st_size:  # the others are locks
-                    files.append(_File(max(status.st_atime, status.st_mtime), status.st_size, entry.path))
+            except FileNotFoundError:  # another executor has removed it, or the store has removed its target
+                if entry.is_symlink():
+                    self._evict(entry.path)
+                continue
+            if status.st_size:  # the others are locks
+                files.append(_File(max(status.st_atime, status.st_mtime), status.st_size, entry.path))
         return files
 
     def _create_folder(self) -> bool:

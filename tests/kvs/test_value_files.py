@@ -151,6 +151,17 @@ def test_only_two_nodes_read_a_large_variable_from_the_store(
     assert len(reads) == 2
 
 
+def test_a_cache_on_the_machine_of_the_store_keeps_no_removed_value(group: Group) -> None:
+    node = group.node(NODES[0])
+    for key in "removed", "key":
+        group.put(1, key)
+        assert node.get_many({key: True})[key] is not None
+        assert node._files.names() == [key]
+        group.kvs.remove(key)
+        eventually(lambda: not os.listdir(folder_of(IP)), "the file is removed")
+        assert not os.path.exists(node._files.path_of(key))
+
+
 def test_values_outlive_the_process_of_the_store_and_a_logout(group: Group) -> None:
     group.put(1)
     group.restart()
