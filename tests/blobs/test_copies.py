@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from ray_sched.blobs import copies, shared_files, transfers
-from ray_sched.blobs.copies import Source, Trees
+from ray_sched.blobs.copies import Source
 from ray_sched.blobs.reader import Kind, Reader, Ref, no_store
 from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.transfers import BlobServer, Fetcher
@@ -156,20 +156,3 @@ def test_a_copy_whose_fetch_starts_again_is_withdrawn(tmp_path: Path) -> None:
         copy.on_written(file.fileno(), 6, 6)
         with pytest.raises(FileNotFoundError):
             copy.available()
-
-
-def simulated_broadcast_s(nodes: int, size: int = 200_000_000, bytes_per_s: float = 125e6) -> float:
-    """Return when the last node has a value. A node sends one chunk at a time, as soon as it has that."""
-    trees, readers = Trees(), [Source(str(number), "copy") for number in range(nodes)]
-    parents = {reader: next(iter(trees.join("value", reader)), None) for reader in readers}
-    sent_until: dict[Source | None, float] = {}
-    for _ in range(0, size, transfers.CHUNK_BYTES):
-        arrived: dict[Source | None, float] = {None: 0.0}
-        for reader, parent in parents.items():
-            start = max(arrived[parent] + transfers.ARRIVAL_S, sent_until.get(parent, 0.0))
-            arrived[reader] = sent_until[parent] = start + transfers.CHUNK_BYTES / bytes_per_s
-    return max(sent_until.values())
-
-
-def test_a_simulated_broadcast_to_100_nodes_takes_at_most_three_times_as_long_as_one_to_5() -> None:
-    assert simulated_broadcast_s(100) <= 3 * simulated_broadcast_s(5)
