@@ -41,6 +41,7 @@ with contextlib.suppress(ImportError):  # Windows has no `fcntl`, and no shared 
 from blake3 import blake3
 
 from ray_sched import pickling
+from ray_sched.blobs.kept_mappings import kept_mappings
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.serialization import arrays, unpickling
 
@@ -423,10 +424,14 @@ def _mapped_file(file: int, path: str) -> memoryview:
             with open(file, "rb", closefd=False) as reader:
                 reader.readinto(content)
             return memoryview(content)
+        named = arrays.File(path, arrays.identity_of(status))
+        if kept_mappings.takes(status.st_size):
+            _mapped.add(locking := mmap.mmap(file, 1, access=mmap.ACCESS_READ))
+            return kept_mappings.lend(named, status.st_size, file, locking)
         mapped = arrays.PrivateMapping(file, 0, access=mmap.ACCESS_COPY)
     finally:
         os.close(file)
-    mapped.file = arrays.File(path, arrays.identity_of(status))
+    mapped.file = named
     _mapped.add(mapped)
     return memoryview(mapped)
 

@@ -21,6 +21,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ray_sched.blobs.kept_mappings import kept_mappings
 from ray_sched.code import declarations, variables
 from ray_sched.code.around import with_around
 from ray_sched.code.served import Served
@@ -294,4 +295,5 @@ def _pattern_of(value: str) -> str:
 
 
 def _resident_bytes() -> int:
+    kept_mappings.clear()  # their pages would count
     return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final
 
+from ray_sched.blobs.kept_mappings import kept_mappings
 from ray_sched.blobs.shared_files import remove_spare
 from ray_sched.core.catalog.registry import FUNCTIONS, is_named_by_content
 from ray_sched.core.executors.cached_keys import CACHED_KEYS
@@ -51,12 +52,15 @@ class IoThread:
 
     def run(self) -> None:
         """Work until the executor is stopped, then close the ports."""
+        kept_mappings.is_on = True
         try:
             self._work()
             self._time_limits.on_stop()
         except Exception:
             logger.exception("The I/O thread of executor %s exits", self._parts.place)
         finally:
+            kept_mappings.is_on = False
+            kept_mappings.clear()
             self._parts.receiver.finish()
 
     def _work(self) -> None:
@@ -86,7 +90,7 @@ class IoThread:
                     parts.read_memory_limit()
                     parts.reports.period(now, parts.blobs.listed())
                     self._publish_cached_keys()
-                    parts.cache.forget_prepared()
+                    kept_mappings.clear()
                     parts.objects.expire(now)
                     parts.blobs.cache.expire()
                     remove_spare()

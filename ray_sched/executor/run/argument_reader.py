@@ -121,9 +121,7 @@ class ArgumentReader:
     def release(self) -> None:
         """Free the arguments that came from files. That takes time, so send the results first."""
         self._files.clear()
-        if self._cached:
-            keys, self._cached = [*self._cached], {}
-            self._cache.prepare(keys)
+        self._cached.clear()
 
     def read(self, request: RunRequest, spreads: bool) -> Prepared:
         """Return the arguments of a request as objects, with the values of references.

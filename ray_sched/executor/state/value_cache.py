@@ -17,7 +17,7 @@ import contextlib
 import copy
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -43,8 +43,6 @@ FETCHED_ONCE_BYTES: Final = PART_BYTES
 """Only one executor of a machine fetches a larger value. For smaller ones, that would save too little."""
 MAX_KEYS: Final = 10_000
 """For how many store keys each process remembers change counters."""
-MAX_PREPARED: Final = 8
-"""The most files that are mapped before a call needs them."""
 AVOID_S: Final = 60.0
 """A server that could not be reached is not tried again for this time. The store has each value, too."""
 
@@ -107,8 +105,6 @@ class ValueCache:
         self._files = files
         self._changes = changes
         self._checks = BoundedDict[str, _Check](MAX_KEYS)
-        self._prepared: dict[str, CachedValue] = {}
-        """Files that are mapped already, for the next call."""
         self._marks = BoundedDict[str, tuple[object, bool]](MAX_KEYS)
         self._max_age_s = max_age_s
 
@@ -129,7 +125,7 @@ class ValueCache:
             if check is not None and check.small is not None and check.changes == count:
                 found[key] = check.small
                 continue
-            cached = self._find(key, count) if may_be_cached else None
+            cached = self._open(key) if may_be_cached else None
             if cached is not None and self._is_fresh(key, cached, count):
                 found[key] = cached
             else:
@@ -215,16 +211,6 @@ class ValueCache:
         else:
             self._checks.pop(key, None)
 
-    def prepare(self, keys: Sequence[str]) -> None:
-        """Map the files of these store keys now, so that the next call with them need not wait for that."""
-        if not self._max_age_s:
-            self._prepared = {}
-            self._prepared = {key: value for key in keys[:MAX_PREPARED] if (value := self._open(key))}
-
-    def forget_prepared(self) -> None:
-        """Free the memory of prepared files that were removed. Executors call this periodically."""
-        self._prepared = {}
-
     def reveal(
         self,
         lattice: Lattice | CachedValue,
@@ -258,12 +244,6 @@ class ValueCache:
         found = self.get_many({key: False}, are_inputs=False)[key]
         assert not isinstance(found, CachedValue)
         return found
-
-    def _find(self, key: str, count: Count | None) -> CachedValue | None:
-        prepared = self._prepared.pop(key, None)
-        if prepared is not None and self._is_fresh(key, prepared, count):
-            return prepared
-        return self._open(key)
 
     def _open(self, key: str) -> CachedValue | None:
         path = self._files.path_of(key)

@@ -50,7 +50,6 @@ class Reader:
         lattice = self.cache.get_many({key: True})[key]
         assert lattice is not None
         value = self.cache.reveal(lattice, True)
-        self.cache.prepare([key])
         return value, isinstance(lattice, CachedValue) and not lattice.was_fetched
 
     def events(self) -> list[tuple[str, str]]:
@@ -248,7 +247,7 @@ def test_an_executor_that_ends_clears_the_cache_for_a_moment_only(kvs: KvsClient
     one.read("key")
     ending.files.clear()
     assert one.files.names() == []
-    assert [one.read("key")[1] for _ in range(3)] == [True, False, True]  # it had mapped the file before
+    assert [one.read("key")[1] for _ in range(3)] == [False, True, True]
 
 
 def test_without_a_cache_each_read_asks_the_store(kvs: KvsClient) -> None:
