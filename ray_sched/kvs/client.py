@@ -19,6 +19,7 @@ from typing import Final, Protocol, TypeVar
 
 import zmq
 
+from ray_sched.blobs.shared_files import Content
 from ray_sched.config import Config
 from ray_sched.core.catalog.registry import is_deleted_dag
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, PortTakenError, RaySchedError
@@ -27,6 +28,7 @@ from ray_sched.kvs.exchange import Effect, Exchange, LeftOut, Operation, Reconne
 from ray_sched.kvs.lattices import LWW, Lattice, Priority, type_name
 from ray_sched.kvs.tasks import OnDone, Steps, Task, Tasks, read, write, write_file, write_large
 from ray_sched.kvs.timestamps import Timestamps
+from ray_sched.kvs.value_files import folder_of
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
@@ -249,10 +251,15 @@ class KvsClient:
         """Write a last-writer-wins key, which the embedded store removes after `ttl_s` seconds."""
         self._wait(self.put_future(key, self.last_write(key, value), ttl_s, replaces=True))
 
-    def put_file(self, key: str, name: str, ttl_s: int) -> None:
-        """Write as `put_expiring` does, from a file of `shared_files`. Raises FileNotFoundError, too."""
+    def put_file(self, key: str, content: Content, ttl_s: int) -> None:
+        """Write as `put_expiring` does, and let the store keep the value as a file: see `value_files.py`."""
         timestamp = self.last_write(key, b"").timestamp
-        self._wait(self._submit(write_file(self._exchange, key, timestamp, name, ttl_s)))
+        name = os.path.basename(content.path) if self.is_near() else ""
+        self._wait(self._submit(write_file(self._exchange, key, timestamp, content, name, ttl_s)))
+
+    def is_near(self) -> bool:
+        """Return whether this process sees the store's files."""
+        return os.path.isdir(folder_of(self.host))
 
     def get_future(self, key: str, wait_s: float = 0.0) -> Future[Lattice | None]:
         """Return a future of the key's lattice.

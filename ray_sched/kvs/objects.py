@@ -28,18 +28,16 @@ from ray_sched.serialization.values import dumps, dumps_as_cloudburst, loads
 
 def put_pieces(kvs: KvsClient, key: str, pieces: Sequence[memoryview], ttl_s: int = 0) -> None:
     """Write a value from `pieces_for_all`, through a file if it is large. Raises as `KvsClient.put` does."""
-    name = _new_file(pieces) if sum(map(len, pieces)) >= FILE_BYTES and _is_near(kvs) else ""
-    if not name:
+    if sum(map(len, pieces)) < FILE_BYTES:
         kvs.put_expiring(key, b"".join(pieces), ttl_s)
-        return
-    try:
-        kvs.put_file(key, name, ttl_s)
-    finally:
-        shared_files.remove(name)
-
-
-def _is_near(kvs: KvsClient) -> bool:
-    return os.path.isdir(folder_of(kvs.host))
+    elif kvs.is_near() and (name := _new_file(pieces)):
+        try:
+            kvs.put_file(key, shared_files.content_of(name), ttl_s)
+        finally:
+            shared_files.remove(name)
+    else:
+        parts = [pieces[0], memoryview(b"".join(pieces[1:]))]
+        kvs.put_file(key, shared_files.Content.of_parts(parts, new_version()), ttl_s)
 
 
 def _new_file(pieces: Sequence[memoryview]) -> str:
@@ -73,7 +71,7 @@ def open_left_out(
 
 def path_of(kvs: KvsClient, value: LeftOut) -> str:
     """Return where the file of a large value would be; "" on another machine than the store's."""
-    return f"{folder_of(kvs.host)}/{os.path.basename(value.file)}" if value.file and _is_near(kvs) else ""
+    return f"{folder_of(kvs.host)}/{os.path.basename(value.file)}" if value.file and kvs.is_near() else ""
 
 
 def object_in(lattice: Lattice) -> Any:

@@ -394,7 +394,7 @@ class KvsServer:
             elif not pair.transfer:
                 self._store_lattice(pair, parse_lattice(pair.lattice_type, pair.payload))
             elif not pair.parts:
-                self._uploads.add(pair.transfer, pair.key, pair.part, pair.payload)
+                self._uploads.add(pair.transfer, pair.key, pair.part, pair.payload, pair.size)
             elif not self._uploads.is_finished(pair.transfer):
                 lattice = self._uploads.finish(
                     pair.transfer, pair.key, pair.parts, pair.lattice_type, pair.payload, pair.file

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from ray_sched.blobs import shared_files
+from ray_sched.blobs.shared_files import HEAD, Content
 from ray_sched.errors import KvsError, RaySchedError
 from ray_sched.kvs.exchange import Exchange, Operation, Results
 from ray_sched.kvs.lattices import LWW, Lattice
@@ -88,9 +88,27 @@ def write_large(
     raise KvsError(INTERRUPTED.format(repr(key)))
 
 
-def write_file(exchange: Exchange, key: str, timestamp: int, name: str, ttl_s: int) -> Steps[None]:
-    """Write a last-writer-wins value that is in a file of shared memory: see `value_files.py`."""
-    parts = split_file(shared_files.content_of(name))
+def write_file(
+    exchange: Exchange, key: str, timestamp: int, content: Content, name: str, ttl_s: int
+) -> Steps[None]:
+    """Write a last-writer-wins value that gets a file in the store: see `value_files.py`.
+
+    `name` is the writer's file, if it is on the store's machine.
+    """
+
+    def put_parts(id: str) -> Iterator[Operation]:
+        end = len(content.whole) - sum(map(len, parts))
+        for number, part in enumerate(parts):
+            end += len(part)
+            operation = Operation.put_part(key, id, number, bytes(part))
+            operation.tuples[key].size = 0 if name else end
+            yield operation
+
+    parts = split_file(content)
+    start = b""  # of a file with two parts: its header, the first part, and padding
+    if content.note:
+        second = len(content.whole) - len(content.parts[1])
+        start = HEAD.pack(content.note, 2) + content.whole[HEAD.size : second]
     yield Operation.locate(key)
     if not exchange.part_bytes:  # an Anna has the address of a killed store
         yield Operation.put({key: LWW(timestamp, b"".join(parts))}, ttl_s, replaces=True)
@@ -99,9 +117,10 @@ def write_file(exchange: Exchange, key: str, timestamp: int, name: str, ttl_s: i
         id = os.urandom(16).hex()
         ending = Operation.end_put(key, id, len(parts), LWW(timestamp, b""), ttl_s, replaces=True)
         ending.tuples[key].file = name
+        ending.tuples[key].payload = LWW(timestamp, start).serialize()
         try:
-            if beginning:  # the file is not enough for this store
-                yield (Operation.put_part(key, id, number, bytes(part)) for number, part in enumerate(parts))
+            if beginning or not name:  # only a temporary store needs no more than the writer's file
+                yield put_parts(id)
             yield ending
             return
         except NoTransferError:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from ray_sched.blobs import shared_files
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.large_values import LargeValues
@@ -32,10 +33,17 @@ MAX_FINISHED: Final = 10_000
 @dataclass(slots=True)
 class _Upload:
     number: int
+    file: str = ""
+    """The name of the file that has all parts so far, if their writer is on another machine."""
     sizes: dict[int, int] = field(default_factory=dict)
     """The size of each part that has arrived."""
     bytes: int = 0
     used_at: float = 0.0
+
+    def remove_file(self) -> None:
+        if self.file:
+            shared_files.remove(self.file)
+            self.file = ""
 
 
 class Uploads:
@@ -53,21 +61,30 @@ class Uploads:
         self._refused = BoundedDict[str, None](MAX_FINISHED)
         self._bytes = 0
 
-    def add(self, id: str, key: str, part: int, content: bytes) -> None:
-        """Take a part. Raises StoreFullError, BadMessageError."""
+    def add(self, id: str, key: str, part: int, content: bytes, end: int = 0) -> None:
+        """Take a part, which ends at `end` in the value's file, if it gets one.
+
+        Raises StoreFullError, BadMessageError.
+        """
         if part >= MAX_PARTS:
             raise BadMessageError(f"a value must have at most {MAX_PARTS} parts")
         if id in self._refused:
             raise StoreFullError("an earlier part of this value did not fit")
         large = self._store.large
         self._store.check_space(key, large.counted(self._bytes + len(content)))
-        upload = self._uploads.get(id) or _Upload(large.new_number())
+        upload = self._uploads.get(id) or _Upload(large.new_number(), shared_files.new_name() if end else "")
         self._store.on_failure(partial(self._set_size, id, part, upload.sizes.get(part)))
         self._uploads[id] = upload
         self._uploads.move_to_end(id)
         upload.used_at = time.monotonic()
         self._set_size(id, part, len(content))
         large.write_part(upload.number, part, content)
+        self._fill(upload, content, end)
+
+    def _fill(self, upload: _Upload, content: bytes, end: int) -> None:
+        files = self._store.large.files
+        if upload.file and (files is None or not files.fill(upload.file, content, end)):
+            upload.remove_file()
 
     def _set_size(self, id: str, part: int, size: int | None) -> None:
         """Record that a part has arrived, or with None that it has not."""
@@ -88,15 +105,20 @@ class Uploads:
         Raises KvsError, BadMessageError.
         """
         upload, large = self._uploads.get(id), self._store.large
-        timestamp = LWW.parse(payload).timestamp if kind == anna.LWW else 0
-        if upload is None and kind == anna.LWW and file and (linked := large.link(file)) is not None:
-            self._store.on_failure(partial(large.discard, linked.number))
-            return LargeLWW(timestamp, linked)
+        ending = LWW.parse(payload) if kind == anna.LWW else None
+        if upload is None and ending is not None and file and (linked := self._link(file)) is not None:
+            return LargeLWW(ending.timestamp, linked)
         if upload is None or len(upload.sizes) != count or max(upload.sizes) != count - 1:
             raise NoTransferError(f"the transfer {id[:100]!r} is not complete")
         stored = large.describe(upload.number, count, upload.bytes)
-        if kind == anna.LWW:
-            lattice: Lattice = LargeLWW(timestamp, large.with_file(stored, file) if file else stored)
+        if ending is not None:
+            self._fill(upload, ending.value, len(ending.value))
+            if upload.file and (linked := self._link(upload.file)) is not None:
+                self._store.discard_on_commit(upload.number)
+                stored = linked
+            elif file or upload.file:
+                stored = large.with_file(stored, file or upload.file)
+            lattice: Lattice = LargeLWW(ending.timestamp, stored)
         else:  # the store merges such a value in memory
             self._store.check_space(key, upload.bytes)
             lattice = parse_lattice(kind, b"".join(map(stored.read, range(count))))
@@ -104,6 +126,11 @@ class Uploads:
         self._forget(id)
         self._store.on_failure(partial(self._reopen, id, upload))
         return lattice
+
+    def _link(self, file: str) -> StoredParts | None:
+        if (linked := self._store.large.link(file)) is not None:
+            self._store.on_failure(partial(self._store.large.discard, linked.number))
+        return linked
 
     def _reopen(self, id: str, upload: _Upload) -> None:
         self.drop(id)  # a repeated part may have begun it anew
@@ -136,6 +163,7 @@ class Uploads:
     def _forget(self, id: str) -> _Upload:
         upload = self._uploads.pop(id)
         self._bytes -= upload.bytes
+        upload.remove_file()
         return upload
 
 

@@ -1,7 +1,8 @@
 """The store's large values as files in shared memory, so that readers get them as they get large results.
 
-A writer on the store's machine leaves a file (`shared_files`), and the store makes a hard link to it. Readers
-on that machine map the file. Others fetch it from this folder's server, or from each other (`copies.py`).
+A writer on the store's machine leaves a file (`shared_files`), and the store makes a hard link to it. For
+other writers, the store fills that file from their parts. Readers on its machine map the file. Others fetch
+it from this folder's server, or from each other (`copies.py`).
 
 The file of `put` or `share` has the value in its parts, and the version as its note. The file of an argument
 has no note, and is the value as a whole.
@@ -79,8 +80,23 @@ class ValueFiles:
                 self.contents[number] = Content(path)
         return self.contents.get(number)
 
+    def fill(self, name: str, content: bytes, end: int) -> bool:
+        """Write bytes that end at a position of a writer's file. Return False if there is no space."""
+        with contextlib.suppress(OSError):
+            if self._create_folder() and len(content) <= end <= self._max_bytes():
+                file = os.open(f"{shared_files.folder()}/{name}", os.O_CREAT | os.O_WRONLY, 0o600)
+                try:
+                    shared_files.write_at(file, memoryview(content), end - len(content))
+                finally:
+                    os.close(file)
+                return True
+        return False
+
+    def _max_bytes(self) -> float:
+        return min(MAX_BYTES, MAX_SHARE * shutil.disk_usage(self._folder).total)
+
     def _make_space(self, size: int) -> bool:
-        most = min(MAX_BYTES, MAX_SHARE * shutil.disk_usage(self._folder).total)
+        most = self._max_bytes()
         while len(self.contents) >= MAX_FILES or size + self._bytes() > most:
             if self.are_only_copies or size > most:
                 return False

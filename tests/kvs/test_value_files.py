@@ -23,7 +23,7 @@ from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.errors import KvsError
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.value_cache import ValueCache, load_object
-from ray_sched.kvs import objects, value_files
+from ray_sched.kvs import value_files
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import put_pieces
@@ -31,7 +31,7 @@ from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.transfers import Downloads
 from ray_sched.kvs.value_files import ValueFiles, folder_of
-from ray_sched.serialization.values import loads, pieces_for_all
+from ray_sched.serialization.values import dumps_for_all, loads, pieces_for_all
 from tests.addresses import module_addresses
 from tests.blobs.files import nothing
 from tests.waiting import WAIT_S, eventually
@@ -96,7 +96,7 @@ def test_readers_get_the_current_value_and_a_private_copy_without_parts(
         group.put(number)
         kept.append(read(here))
         with monkeypatch.context() as elsewhere:
-            elsewhere.setattr(objects, "_is_near", lambda kvs: False)
+            elsewhere.setattr(KvsClient, "is_near", lambda kvs: False)
             for node in here, *others, here, *others:
                 values = read(node)
                 assert (values == number).all()
@@ -123,9 +123,9 @@ def test_a_key_that_is_overwritten_during_its_broadcast_gives_whole_values(
     request = transfers._request
     if has_file:
         group.put(1)
-    monkeypatch.setattr(objects, "_is_near", lambda kvs: False)
+    monkeypatch.setattr(KvsClient, "is_near", lambda kvs: False)
     if not has_file:
-        group.put(1)
+        group.kvs.put_bytes("key", dumps_for_all(np.full(COUNT, 1)))
     old = {*group.files.contents}
     monkeypatch.setattr(transfers, "RANGE_BYTES", 1_000_000)
     monkeypatch.setattr(transfers, "_request", overwrite_and_request)
@@ -197,11 +197,31 @@ def test_a_file_counts_against_the_limit_of_a_temporary_store(group: Group) -> N
     eventually(lambda: not os.listdir(folder_of(IP)), "the file is removed")
 
 
-def test_the_file_of_an_argument_is_a_value_that_outlives_the_process_of_the_store(group: Group) -> None:
+@pytest.mark.parametrize("is_near", [True, False], ids=["one machine", "another machine"])
+def test_the_file_of_an_argument_is_a_value_that_outlives_the_process_of_the_store(
+    group: Group, is_near: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(KvsClient, "is_near", lambda kvs: is_near)
     file = OwnFile.write([memoryview(b"pickle"), memoryview(os.urandom(8 * COUNT))])
     whole = bytes(file.content().whole)
-    group.kvs.put_file("key", file.name, 0)
+    group.kvs.put_file("key", file.content(), 0)
     del file
     assert [bytes(each.whole) for each in group.files.contents.values()] == [whole]
     group.restart()
     assert group.kvs.get_bytes("key") == whole
+
+
+@pytest.mark.parametrize("value", [np.arange(COUNT), "é" * COUNT], ids=["array", "text"])
+@pytest.mark.parametrize("has_space", [True, False])
+def test_the_value_of_a_writer_on_another_machine_gets_a_file_if_there_is_space(
+    group: Group, value: Any, has_space: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(KvsClient, "is_near", lambda kvs: False)
+    if not has_space:
+        monkeypatch.setattr(value_files, "MAX_BYTES", COUNT)
+    put_pieces(group.kvs, "key", pieces_for_all(value))
+    assert len(os.listdir(folder_of(IP))) == has_space
+    assert group.kvs.get_bytes("key") == dumps_for_all(value)
+    if has_space:
+        monkeypatch.delattr(Downloads, "part")
+    assert np.array_equal(read(group.node(NODES[0])), value)

@@ -24,7 +24,7 @@ _SEPARATE: Final = own_files.Sharing()
 _REUSING: Final = own_files.Sharing(reuses=True)
 _FOR_STORE: Final = own_files.Sharing(reuses=True, for_store=True)
 _BESIDE_STORE: Final = own_files.Sharing(least_bytes=own_files.STORED_BYTES)
-"""The store links these files, and the executors of its machine map them."""
+"""The store takes these files, or copies of them."""
 
 
 def call_type(options: Options, *, has_result_key: bool = False) -> CallType:
@@ -69,8 +69,8 @@ class ArgumentFiles:
         if not self.needs_store(call):
             return _REUSING if reuses else _SEPARATE
         may_wait_for_store = running_loop() is None
-        is_kept = call == "idempotency key" or (call == "job" and may_wait_for_store)
-        if is_kept and self.in_files and self.access == "local":
+        may_stay_in_files = call == "idempotency key" and self.access == "local"
+        if self.in_files and (may_wait_for_store or may_stay_in_files):
             return _BESIDE_STORE
         return _FOR_STORE if reuses and may_wait_for_store else False
 

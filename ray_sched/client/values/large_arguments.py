@@ -291,9 +291,9 @@ class LargeArguments:
         _check_size(file.size)
         if file.is_reused and self.shared is not None:
             return self.shared.key_of(file)
-        if file.size < FILE_BYTES or not file.content().path:
+        if file.size < FILE_BYTES:
             return self._put(large, bytes(file.content().whole))
-        self._kvs.put_file(key := self._new_key(large), name, STORED_S)
+        self._kvs.put_file(key := self._new_key(large), file.content(), STORED_S)
         return key
 
     def _put(self, large: SentArguments, content: bytes) -> str:
