@@ -455,6 +455,8 @@ def dag_call(
     ARGS and VALUE are JSON or Python literals, such as 41, true, 'text' or [1, 2]. Other words are passed as
     strings. Write -- before a negative number.
     """
+    if args and args_by_function:
+        _fail("pass either ARGS or --arg, not both", 2)
     arguments: dict[str, list[Any]] = {}
     for pair in args_by_function:
         function, equals, text = pair.partition("=")

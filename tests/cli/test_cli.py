@@ -77,6 +77,7 @@ def test_help_needs_neither_ray_nor_zmq() -> None:
         (["up", "--executors", "1000"], "--executors: executor.count must be less than 1000, got 1000"),
         (["up", "--host", "192.0.2.77"], "host must be an address of this machine"),
         (["up", "--config", "no-such-file.yml"], "no-such-file.yml: cannot be read as a YAML file"),
+        (["dag", "call", "x", "1", "--arg", "f=3"], "pass either ARGS or --arg, not both"),
         (["dag", "call", "x", "--arg", "3"], "--arg must be FUNCTION=VALUE, got '3'"),
     ],
 )
