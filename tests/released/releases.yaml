@@ -3,7 +3,7 @@
 #   commit     the last commit that counts as this release
 #   moved      internal modules that its tests import, with their present names
 #   removed    files that test only an internal module, which no longer exists
-#   corrected  by reason: tests that expect a wrong result. They must fail.
+#   corrected  by reason: tests that expect a wrong result, or what an upgrade step changes. They must fail.
 #   internal   by reason: tests that use internal names, or read the source tree. They are skipped.
 #
 # The last section, `reworded`, applies to all releases. It maps a phrase in their tests and pages to the present one.
@@ -13,7 +13,19 @@
   commit: f56f9b50
   moved:
     ray_sched.client.peers.older: ray_sched.client.peers.cloudburst
+  corrected:
+    a script's functions share no cache and no object of its classes, and the check for changes never stops:
+      - tests/programs/test_kernel.py::test_cells_work_like_a_module
+      - tests/programs/test_scripts.py::test_a_script_works_like_a_module
+      - tests/programs/test_modules.py::test_objects_stay_loaded_only_for_their_version_of_a_program
+    a change in a large variable is sent, instead of a warning that it is not:
+      - tests/programs/test_joblib.py::test_a_change_in_a_large_variable_that_is_not_sent_gives_a_warning
+    a shared value of 1 MB is a file on its machine, so nothing is fetched there:
+      - tests/system/test_shared_values.py::test_the_status_counts_cache_hits_and_fetched_bytes
   internal:
+    it reads the web page's own requests, which the manual does not describe:
+      - tests/system/test_http.py::test_a_waiting_call_is_cancelled
+      - tests/system/test_http.py::test_the_page_sees_the_group_and_its_calls
     it reads the source tree:
       - tests/system/test_examples.py::test_the_files_of_the_architecture_page_exist
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
