@@ -367,7 +367,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         self.router.renewals.by_name[name] = partial(self.register_message, message)
         return RemoteFunction(self, name, consistency, function=function)
 
-    def _remote(self, function: Any) -> Any:
+    def _remote(self, function: Any, *, for_jobs: bool = False) -> Any:
         if self._is_shut_down:
             raise RuntimeError("the client was shut down: create a new one with ray_sched.connect()")
         if self.calls.shutdown.has_left:
@@ -376,7 +376,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
                 "exits"
             )
         if isinstance(function, RemoteFunction) and tracing.current() is None:
-            return function.of_client(self)
+            return function.of_client(self) if for_jobs else function.for_calls(self)
         if isinstance(function, (RemoteFunction, RemoteDag)):
             return function
         return self.function(function) if isinstance(function, str) else self._latest_functions.of(function)

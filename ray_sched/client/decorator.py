@@ -5,6 +5,10 @@ old and new programs run side by side, the one that has started last decides its
 has a `_Version` for each name, and programs with an earlier start leave the function alone. A program that
 reloads a module counts as started then. Executors count as the program whose source files they run.
 
+A new registration would change the variables of calls that still wait. So once the program has changed a
+variable, only a job causes one. Other calls then run a private version, like that of `Client.submit`, and so
+do all nested ones. A function with a batch or a `setup` has only its name: all programs share its executors.
+
 Programs read the version again every `CHECK_S`. That repairs two registrations that have overlapped.
 
 A deployed function is never registered: all programs call it by name.
@@ -258,13 +262,23 @@ class DeclaredFunction(RemoteFunction[P, R]):
         """Whether the function's options differ from those of its decorator."""
         return super().has_options and self._options.values != self._declaration.options.values
 
+    @property
+    def is_sent_by_name(self) -> bool:
+        return self._declaration.name is not None and isinstance(self.function, Served)
+
     def with_options(self, options: Options) -> RemoteFunction[P, R]:
         return DeclaredFunction(self._declaration, options)
 
     def of_client(self, client: Session | None = None) -> RemoteFunction[P, R]:
+        return self._bound(client, may_be_private=False)
+
+    def for_calls(self, client: Session | None = None) -> RemoteFunction[P, R]:
+        return self._bound(client, may_be_private=not self._options.detached and self._options.key is None)
+
+    def _bound(self, client: Session | None, *, may_be_private: bool) -> RemoteFunction[P, R]:
         nesting.depth_of_calls()  # raises while an executor imports the module
         client = client if isinstance(client, Client) else default_client()
-        remote: RemoteFunction[P, R] = self._declaration.remote(client)
+        remote: RemoteFunction[P, R] = self._declaration.remote(client, may_be_private=may_be_private)
         return remote if remote._options is self._options else remote.with_options(self._options)
 
     def _handler_name(self) -> str:
@@ -322,6 +336,8 @@ class _Bound(NamedTuple):
     check_at: float = math.inf
     snapshot: Snapshot | None = None
     """The state of the code that this program has registered; None if another program's code is used."""
+    private: Any = None
+    """The function without its public name; None if its calls need that name."""
 
     def is_current(self) -> bool:
         return (
@@ -360,10 +376,12 @@ class _Declaration:
         module = sys.modules.get(self.decorated.__module__)
         return find_in(module, self.decorated.__qualname__) is self.decorated
 
-    def remote(self, client: Client) -> Any:
+    def remote(self, client: Client, *, may_be_private: bool = False) -> Any:
         """Return the function with a client, and register it if that is due. Raises as `Client.function`."""
         bound = self._bound
         if bound is None or bound.client is not client or not bound.is_current():
+            if may_be_private and bound and bound.client is client and self._has_left_name(bound):
+                return bound.private
             with one_at_a_time(client._host), client.router.unless_down():
                 is_first = self._bound is None or self._bound.client is not client
                 bound = self._bind_or_keep(client)
@@ -371,7 +389,19 @@ class _Declaration:
                     self._bind_neighbours(client)
                 if self.name is not None and django_databases.is_test_run():
                     _warn_of_real_database(client, self.name)
-        return bound.remote
+        is_nested = may_be_private and nesting.home is not None
+        return (bound.private if is_nested else None) or bound.remote
+
+    def _has_left_name(self, bound: _Bound) -> bool:
+        """Return whether the program has changed a variable since it has registered the name."""
+        if bound.private is None or bound.snapshot is None or bound.snapshot.has_same_variables():
+            return False
+        if time.monotonic() >= bound.check_at:
+            with contextlib.suppress(StoreDownError):
+                if _is_deployed(bound.client, bound.remote.name):
+                    return False
+            self._bound = bound._replace(check_at=time.monotonic() + CHECK_S)
+        return True
 
     def _bind_or_keep(self, client: Client) -> _Bound:
         """Bind the function to a client. If the store is down, keep the current binding.
@@ -401,20 +431,24 @@ class _Declaration:
             before = None
         if before is not None and before.is_current():
             return before
+        own_modules.find()
+        if self.is_in_module() and not own_modules.is_own(self.function.__module__):
+            # Executors have the installed module. With this name, pickle refers to the function there.
+            self.function.__qualname__ = f"{self.decorated.__qualname__}.function"
+            if isinstance(self.function, Served):
+                self.function.__wrapped__.__qualname__ = f"{self.decorated.__qualname__}.function.__wrapped__"
         imported_at = self._imported_at if nesting.home is None else _imported_by_program(client)
         if self.name is not None and isinstance(handler := self.options.on_failure, DeclaredFunction):
             handler._declaration._bind(client)  # callers by name do not register it
         is_deployed = self.name is not None and _is_deployed(client, self.name)
         if self.name is None or (imported_at is None and not is_deployed):
-            private = {**self.settings, "name": None}
-            remote = before.remote if before else client.function(self.function, **private)
-            bound = _Bound(client, remote.with_options(self.options), renewal)
+            bound = _Bound(client, private := self._private(client, before), renewal, private=private)
         else:
             snapshot = None
             if imported_at is not None and not is_deployed:
                 with _unless_deployed(client, self.name):
                     snapshot = self._register(client, self.name, imported_at, before and before.snapshot)
-            remote = RemoteFunction(
+            remote: Any = RemoteFunction(
                 client,
                 self.name,
                 self.settings.get("consistency", "normal"),
@@ -422,9 +456,19 @@ class _Declaration:
                 function=self.function,
                 register=functools.partial(self.remote, client),
             )
-            bound = _Bound(client, remote, renewal, time.monotonic() + CHECK_S, snapshot)
+            needs_name = is_deployed or isinstance(self.function, Served)
+            private = None if needs_name else self._private(client, before)
+            bound = _Bound(client, remote, renewal, time.monotonic() + CHECK_S, snapshot, private)
         self._bound = bound
         return bound
+
+    def _private(self, client: Client, before: _Bound | None) -> Any:
+        """Return the function without its public name."""
+        if before is not None and before.private is not None:
+            return before.private
+        kind, consistency = self.settings.get("executor") or "", self.settings.get("consistency", "normal")
+        registration = Registration(client, self.function, None, plain, kind=kind, title=self.name or "")
+        return RemoteFunction(client, registration, consistency, options=self.options)
 
     def _register(
         self, client: Client, name: str, imported_at: float, snapshot: Snapshot | None
@@ -443,11 +487,8 @@ class _Declaration:
                 return None
             if snapshot is not None and snapshot.is_current():
                 return snapshot
-        if self.is_in_module() and not own_modules.is_own(self.function.__module__):
-            # Executors have the installed module. With this name, pickle refers to the function there.
-            self.function.__qualname__ = f"{self.decorated.__qualname__}.function"
-            if isinstance(self.function, Served):
-                self.function.__wrapped__.__qualname__ = f"{self.decorated.__qualname__}.function.__wrapped__"
+        if snapshot is not None:
+            snapshot.warn_if_calls_wait(client, name)
         _write(client, name, own)
         client.kvs.put_bytes(OF_FUNCTIONS + name, self.options.message().SerializeToString())
         try:

@@ -29,6 +29,7 @@ from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization import own_modules
 from ray_sched.serialization.lazy_annotations import read_signature
+from ray_sched.serialization.pickler import REDUCERS
 from ray_sched.wire import calls_pb2 as pb
 
 if TYPE_CHECKING:
@@ -170,7 +171,7 @@ def with_handler(client: Any, options: Options) -> Options:
     if isinstance(handler, str):
         client.check_function(handler, None)
         return options
-    remote = client._remote(handler)
+    remote = client._remote(handler, for_jobs=True)
     if not isinstance(remote, RemoteFunction):
         raise InvalidArgumentError(
             f"on_failure must be a function, got {handler!r}: wrap it in a function that calls it"
@@ -227,9 +228,12 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         apply_async = NameOfOthers("f.options(delay_s=60).enqueue(3) enqueues a job with options")
 
     function: Callable[P, R]
-    """The Python function, which runs in this process. It is None if only the function's name is known."""
+    """The Python function, which runs in this process. It is None if only the function's name is known.
+
+    On an executor that is so for a function with a `name`, a kind, a `setup` or a `batch_size`.
+    """
     _pickled_fingerprint = ""
-    """A copy on an executor lacks the Python function, and must share idempotency keys with the original."""
+    """A copy on an executor shares idempotency keys with the original, whatever calls have changed there."""
     _of_map: MapVersions | None = None
 
     def __init__(
@@ -264,9 +268,12 @@ class RemoteFunction(HasFunction, Generic[P, R]):
     @property
     def title(self) -> str:
         """The function's name without a hash. Reading it registers nothing."""
-        if isinstance(self._name, str):
-            return title(self._name)
-        return self._name._public_name or qualified_name(self.function)
+        return title(self._name) if isinstance(self._name, str) else self._name.title
+
+    @property
+    def is_sent_by_name(self) -> bool:
+        """Internal: whether nested calls run what this program has registered, instead of a copy."""
+        return isinstance(self._name, str) or not self._name.is_sent_whole
 
     @property
     def has_options(self) -> bool:
@@ -322,6 +329,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         """Return the function bound to a client. Only functions from `ray_sched.function` lack one."""
         return self
 
+    def for_calls(self, client: Session | None = None) -> RemoteFunction[P, R]:
+        """Return what `of_client` does, for `__call__`, `stream` and maps."""
+        return self
+
     def is_deployed(self, client: Session) -> bool:
         """Internal: return whether the function's code belongs to an app."""
         return False
@@ -339,7 +350,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
                     self._options = replace(self._options, executor=kind)
             step: Any = trace.add(self, args, keywords)
             return step  # type: ignore[no-any-return]
-        return self.of_client()._call(args, keywords)
+        return self.for_calls()._call(args, keywords)
 
     def enqueue(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
         """Enqueue a background [job](jobs.md), and return its future once the job is persisted.
@@ -445,7 +456,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return options if options.key is None else replace(options, fingerprint=self._fingerprint())
 
     def _fingerprint(self) -> str:
-        return self._name.fingerprint if isinstance(self._name, Registration) else self._pickled_fingerprint
+        if self._pickled_fingerprint or isinstance(self._name, str):
+            return self._pickled_fingerprint
+        return self._name.fingerprint
 
     def _registered(self) -> str:
         """Make sure that the group has the function, and return its name."""
@@ -463,7 +476,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             ```
         """
         items = Items()
-        self.of_client()._call(args, keywords, items=items)
+        self.for_calls()._call(args, keywords, items=items)
         return Stream(items)
 
     def call(
@@ -483,7 +496,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             timeout_s: The timeout for the scheduler to accept the call, in seconds. Default: the client's
                 timeout.
         """
-        return self.of_client()._call(args, {}, response_key or "", consistency, timeout_s)
+        return self.for_calls()._call(args, {}, response_key or "", consistency, timeout_s)
 
     def _call(
         self,
@@ -530,7 +543,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
         With `is_brief`, the function gets so few calls that it is sent inside them. Raises as `name` does.
         """
-        if (remote := self.of_client()) is not self:
+        if (remote := self.for_calls()) is not self:
             return remote.fixed(is_brief)
         if isinstance(self._name, str):
             return self
@@ -563,13 +576,22 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return check_arguments(self.function, args if self.is_plain else (None, *args), keywords)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        parts = _remote_function, (self._client, self.name, self._consistency, self._options)
+        return self._reduce_to(self.name)  # the standard pickler cannot write code
+
+    def _reduce_with_code(self) -> tuple[Any, ...]:
+        return self._reduce_to(self.name if self.is_sent_by_name else self.function)
+
+    def _reduce_to(self, name_or_code: Any) -> tuple[Any, ...]:
+        parts = _remote_function, (self._client, name_or_code, self._consistency, self._options)
         fingerprint = self._fingerprint()
         return (*parts, {"_pickled_fingerprint": fingerprint}) if fingerprint else parts
 
     def __repr__(self) -> str:
         name = self._name if isinstance(self._name, str) else qualified_name(self.function)
         return f"RemoteFunction({name!r})"
+
+
+REDUCERS[RemoteFunction] = RemoteFunction._reduce_with_code
 
 
 class RemoteFunctionOf(RemoteFunction[P, R], Generic[P, R, T]):
@@ -579,6 +601,7 @@ class RemoteFunctionOf(RemoteFunction[P, R], Generic[P, R, T]):
 
 
 def _remote_function(
-    client: Session, name: str, consistency: str, options: Options
+    client: Session, function: str | Callable[..., Any], consistency: str, options: Options
 ) -> RemoteFunction[..., Any]:
+    name = function if isinstance(function, str) else Registration(client, function, None, plain)
     return RemoteFunction(client, name, consistency, options=options)

@@ -294,7 +294,7 @@ class JobRequests:
 class Jobs(StoredValues):
     """The base class of `Client` with the methods for jobs, schedules, limits and pauses."""
 
-    _remote: Callable[[Any], Any]
+    _remote: Callable[..., Any]
 
     def jobs(self, **filters: Unpack[JobFilters]) -> builtins.list[Job]:
         """Return the jobs of all programs, in the order in which they were accepted.
@@ -461,7 +461,8 @@ class Jobs(StoredValues):
         keywords = {**(kwargs or {})}
         if is_django_task(function):
             function = self._function_of_task(function, args, keywords)
-        header, schedule.arguments = self._remote(function).for_schedule(self, args, keywords)
+        remote = self._remote(function, for_jobs=True)
+        header, schedule.arguments = remote.for_schedule(self, args, keywords)
         self.warn_unless_durable(stacklevel=3)
         shared = self._share_large_arguments(header, schedule)
         primary = self.router.primary()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dis
 import functools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from types import CodeType, FunctionType
 from typing import Final, NamedTuple
 
@@ -14,6 +14,7 @@ Path = tuple[str, ...]
 _GLOBAL: Final = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _ATTRIBUTE: Final = ("LOAD_ATTR", "LOAD_METHOD")
 _STORES_GLOBAL: Final = ("STORE_GLOBAL", "DELETE_GLOBAL")
+_STORES_ATTRIBUTE: Final = ("STORE_ATTR", "DELETE_ATTR")
 _STORES_CELL: Final = ("STORE_DEREF", "DELETE_DEREF")
 _IMPORTERS: Final = frozenset(("import_module", "__import__", "modules"))
 UNKNOWN_MODULE: Final = "*"
@@ -35,10 +36,12 @@ class Uses(NamedTuple):
     local_paths: dict[str, frozenset[Path]]
     """The attributes that are read from local variables, and from those of enclosing functions."""
     imports: list[Import]
-    stored_globals: frozenset[str]
+    stored_globals: Set[str]
     """The global variables that it assigns or deletes."""
     stores: bool
     """Whether it assigns to a global variable or to an attribute."""
+    assigned: Set[str]
+    """The names of those, except for the attributes of `self`. A call of `setattr` counts by that name."""
     finds_own_module: bool
     """Whether it has `sys.modules[__name__]` or `import_module(__name__)`."""
 
@@ -51,14 +54,18 @@ def uses_of(code: CodeType) -> Uses:
     imports: list[Import] = []
     aliases: list[tuple[str, Path, str]] = []  # a module, a path in it, and the local variable for that
     stored_globals: set[str] = set()
+    assigned: set[str] = set()
     stores_attribute = finds_own_module = False
     for inner in codes_in(code):
         steps = [step for step in dis.get_instructions(inner) if step.opname != "EXTENDED_ARG"]
         module = ""
         for index, step in enumerate(steps):
             kind = step.opname
-            stores_attribute |= kind == "STORE_ATTR"
-            if kind in _STORES_GLOBAL:
+            if kind in _STORES_ATTRIBUTE:
+                stores_attribute = True
+                if names_of(steps[index - 1])[-1] != "self":
+                    assigned.add(step.argval)
+            elif kind in _STORES_GLOBAL:
                 stored_globals.add(step.argval)
             elif kind in _GLOBAL:
                 _add(global_paths, step.argval, attributes_after(steps, index))
@@ -91,8 +98,9 @@ def uses_of(code: CodeType) -> Uses:
             ]
     for module, start, name in aliases:
         imports.append(Import(module, frozenset(start + path for path in local_paths.get(name, [()]))))
-    stores = stores_attribute or bool(stored_globals)
-    return Uses(global_paths, local_paths, imports, frozenset(stored_globals), stores, finds_own_module)
+    assigned |= stored_globals | (global_paths.keys() & {"setattr", "delattr"})
+    stores = stores_attribute or bool(assigned)
+    return Uses(global_paths, local_paths, imports, stored_globals, stores, assigned, finds_own_module)
 
 
 def _is_module_key(steps: Sequence[dis.Instruction], index: int) -> bool:

@@ -69,6 +69,7 @@ class HasFunction:
     function: Any
     name: Any
     has_options: Any
+    is_sent_by_name: Any
 
 
 _WRAPPERS: Final = (FunctionType, CACHED, classmethod, staticmethod, property, HasFunction, Served)

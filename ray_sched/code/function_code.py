@@ -26,7 +26,7 @@ from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
 from ray_sched.code.source_lines import lines_of
 from ray_sched.code.surroundings import log_levels
-from ray_sched.code.variables import ModuleValues
+from ray_sched.code.variables import MEMBERS, MUTABLE, ModuleValues
 from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM, RUN
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, OtherPythonError
 from ray_sched.runtime.placeholders import using
@@ -116,6 +116,9 @@ def _pickled(
         modules = ModuleValues(captured, changes.counts, may_split=large is not None)
     counts = {captured.names[key]: count for key, count in changes.counts.items()}
     parts = {**(definitions.parts_for(code) if code else {}), "changes": counts}
+    served = getattr(body, "function", None)
+    keeps_state = isinstance(body, tuple) or (isinstance(served, Served) and served.setup is not None)
+    parts["is_mutable"], may_change_modules = (False, False) if keeps_state else modules.mutable_parts
     while True:
         pieces: list[Piece] = []
         file = None if large is None else Pieces(pieces)
@@ -125,7 +128,7 @@ def _pickled(
         pickled = pickler.dumps(_with_parts(body, parts | {"module_values": modules.with_script}))
         if not modules.join_script(pickler):
             break
-    sent = modules.entries(pieces)
+    sent = modules.entries(pieces) | ({MUTABLE: MEMBERS} if may_change_modules else {})
     if not (pickler.needs_modules or sent or pieces):
         return cb.Value(body=pickled)
     value = cb.Value(named=pickled, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])

@@ -29,6 +29,7 @@ class PlainData:
         self._sizes: list[int] = []
         self._items: list[Any] = []
         self._ids: set[int] = set()
+        self._has_texts = False
 
     def __len__(self) -> int:
         """Return how many items `is_same` compares."""
@@ -47,9 +48,11 @@ class PlainData:
             parts = _parts_of([*new.values()])
             children = [*chain.from_iterable(parts)]
             items += children
-            others = {*map(type, children)} - CONSTANTS
+            kinds = {*map(type, children)}
+            others = kinds - CONSTANTS
             if not others <= CONTAINERS:
                 return False
+            self._has_texts |= str in kinds or bytes in kinds
             ids.update(new)
             collections += parts
             level = [each for each in children if type(each) in others] if others else []
@@ -69,5 +72,5 @@ class PlainData:
             return False
 
     def estimated_bytes(self) -> int:
-        texts = [each for each in self._items if type(each) in (str, bytes)]
+        texts = [each for each in self._items if type(each) in (str, bytes)] if self._has_texts else []
         return _ITEM_BYTES * len(self._items) + sum(map(len, texts))

@@ -7,6 +7,8 @@ would draw the same numbers from them, and there is a warning. The generators be
 Ray's object references: only Ray can send them. Elsewhere, `ray.get` would wait for ever.
 
 A script's `globals()` and module, and `__subclasses__()`: on an executor they have only what the code names.
+
+A remote function of which only the name is sent: it does not see what its caller assigns.
 """
 
 from __future__ import annotations
@@ -59,6 +61,7 @@ def _problems(captured: Captured) -> Iterator[str]:
             f"refers to a random number generator ({_sent.generator}), so each executor draws the same "
             "numbers: create the generator in the function, from a seed that is an argument"
         )
+    yield from _missed_assignments(captured)
     own = [each for each in captured.functions if is_script(each.__globals__) and each not in made_by]
     of_script = [uses_of(each.__code__) for each in own]
     if any(uses.finds_own_module or "__main__" in dict(uses.imports) for uses in of_script):
@@ -73,6 +76,15 @@ def _problems(captured: Captured) -> Iterator[str]:
                 if not captured.has(cls) and not is_imported_with_base and is_named(cls):
                     yield f"calls __subclasses__(), which may lack {cls.__name__}: use a list of classes"
                     return
+
+
+def _missed_assignments(captured: Captured) -> Iterator[str]:
+    for remote in [each for each in captured.remote if each.is_sent_by_name]:
+        if assigning := [each for each in captured.functions if uses_of(each.__code__).assigned]:
+            called = Captured(remote.function)
+            names = {name for f in assigning if not called.has(f) for name in uses_of(f.__code__).assigned}
+            for name in sorted(names.intersection(name for _, name in called.assigned)):
+                yield f"assigns {name!r}, but {remote!r} has the program's value: pass it as an argument"
 
 
 def _reduce_generator(generator: Any) -> Any:

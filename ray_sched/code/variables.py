@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
+import logging
 import operator
 import pickle
 from collections.abc import Callable, Collection, Mapping
@@ -19,7 +20,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from ray_sched import pickling
-from ray_sched.code.byte_code import codes_in
+from ray_sched.code.byte_code import assigned_cells, codes_in, uses_of
 from ray_sched.code.captured import CONSTANTS, Captured, Place, VariableKey, is_code, is_defined_at
 from ray_sched.code.changed_code import UNIT, warn_of_unpicklable
 from ray_sched.code.hashes import hash_of, hash_of_parts
@@ -50,6 +51,9 @@ OF_SCRIPT: Final = "~"
 IN_SCRIPT: Final = "__main__:"
 """Precedes a name of the script that the version has. The entry is a `MEMBERS` mark."""
 
+MUTABLE: Final = "*"
+"""The name of an entry that is there if calls may change the variables."""
+
 MAX_BYTES: Final = 100_000_000
 MAX_PIECE_BYTES: Final = 2_000_000_000
 """The limit for the large arrays of a variable. Above it, executors rely on their own import."""
@@ -72,8 +76,16 @@ def stamp_of(sent: bytes) -> bytes:
 def has_identity(value: Any) -> bool:
     """Return whether code could tell an object from its copy. For a date or a path, it would not try."""
     kind: Any = type(value)
-    is_value = kind.__hash__ not in (None, object.__hash__) and not is_own(str(kind.__module__))
+    has_own_hash = kind.__hash__ is not None and kind.__hash__ is not object.__hash__  # a mock records `==`
+    is_value = has_own_hash and not is_own(str(kind.__module__))
     return not is_value and not issubclass(kind, enum.Enum) and not is_code(value)
+
+
+def _has_state(value: Any) -> bool:
+    """Return whether a call can change an object. A logger or a client is the same in all versions."""
+    kind = type(value)
+    is_shared = issubclass(kind, logging.Logger) or str(kind.__module__).startswith("ray_sched.")
+    return has_identity(value) and kind is not object and not is_shared
 
 
 def _overlap(one: Memo, other: Memo) -> bool:
@@ -168,6 +180,18 @@ class ModuleValues:
             and self._pickles[place].sent[:1] != NOT_SENT
         }
 
+    @property
+    def mutable_parts(self) -> tuple[bool, bool]:
+        """Whether a call may change the version's script, and whether it may change these variables."""
+        captured = self._captured
+        assigns = any(uses_of(each.__code__).assigned for each in captured.functions)
+        assigns = assigns or bool(assigned_cells(captured.functions))
+        in_modules = [value for _, objects in self._groups for _, value in objects.values()]
+        return (
+            assigns or any(map(_has_state, (*captured.small, *captured.not_small))),
+            (assigns and bool(self._pickles or captured.owners)) or any(map(_has_state, in_modules)),
+        )
+
     def join_script(self, pickler: pickle.Pickler) -> bool:
         """Move the variables whose objects a pickler has met to `with_script`. Return whether any are new."""
         before, memo = len(self._with_script), pickler.memo.copy() if self._groups else {}  # type: ignore[attr-defined]
@@ -192,26 +216,32 @@ class ModuleValues:
                 pickles.update({each: _Pickled(GROUPED + stamp_of(pickles[each].sent)) for each in places})
         large += [piece for each in pickles.values() for piece in each.large]
         sent = {place: each.sent for place, each in pickles.items()}
-        unpicklable = [
-            place for place, each in sent.items() if each[:1] == NOT_SENT and not is_too_large(each)
-        ]
+        notes = self._notes(
+            [place for place, each in sent.items() if each[:1] == NOT_SENT and not is_too_large(each)]
+        )
+        sent.update({place: MEMBERS + text.encode() for place, text in notes.items()})
+        return {str(place): value for place, value in sent.items()} | groups
+
+    def _notes(self, unpicklable: list[Place]) -> dict[Place, str]:
+        """Return the texts of the entries with a `MEMBERS` mark."""
+        captured = self._captured
         warned = warn_of_unpicklable({place: captured.variables[place] for place in unpicklable})
-        for place in unpicklable:
-            if place.module not in warned and (parts := hash_of_parts(captured.variables[place])):
-                sent[place._replace(name=place.name + PARTS)] = MEMBERS + parts.encode()
-        sent.update({place._replace(name=place.name + OF_SCRIPT): MEMBERS for place in self._of_script()})
-        in_script = [name for name, _ in captured.values if pickles and name.startswith(IN_SCRIPT)]
-        sent.update({Place.parse(name.partition("/")[0]): MEMBERS for name in sorted(in_script)})
+        notes = {
+            place._replace(name=place.name + PARTS): parts
+            for place in unpicklable
+            if place.module not in warned and (parts := hash_of_parts(captured.variables[place]))
+        }
+        notes |= {place._replace(name=place.name + OF_SCRIPT): "" for place in self._of_script()}
+        in_script = [name for name, _ in captured.values if self._pickles and name.startswith(IN_SCRIPT)]
+        notes |= {Place.parse(name.partition("/")[0]): "" for name in sorted(in_script)}
         members: dict[Place, list[str]] = {owner: [] for owner in sorted(captured.owners)}
-        for place in pickles:
+        for place in self._pickles:
             if place.owner:
                 members[place._replace(name="")].append(place.name)
-        sent.update({owner: MEMBERS + ",".join(names).encode() for owner, names in members.items()})
+        notes |= {owner: ",".join(names) for owner, names in members.items()}
         for place, checksums in sorted(captured.checksums.items()):
-            sent[place._replace(owner=place.owner + CHECKSUM)] = (
-                MEMBERS + ",".join(sorted(checksums)).encode()
-            )
-        return {str(place): value for place, value in sent.items()} | groups
+            notes[place._replace(owner=place.owner + CHECKSUM)] = ",".join(sorted(checksums))
+        return notes
 
     def _of_script(self) -> list[Place]:
         """Return the small variables that the script's code names, and that no module's code does."""

@@ -61,6 +61,10 @@ class Version:
     """Grows whenever a value loads with one of the definitions."""
     is_spent: bool = False
     """Whether a call has taken the `arguments`, so that the next one needs a new load."""
+    is_mutable: bool = False
+    """Whether calls may change its variables or classes."""
+    waiting_calls: int = 0
+    """How many threads of its calls wait for nested calls. These get a new load if it `is_mutable`."""
     after_overlap: Callable[[float], None] | None = None
     """Warns if overlapping calls have left a state that spans modules and script: see `check_overlap`."""
 
@@ -98,6 +102,7 @@ def whole(parts: Mapping[str, Any], key: str) -> Any:
         version.arguments = parts.get("arguments", [])
         version.module_values = parts.get("module_values", {})
         version.changes = parts.get("changes", {})
+        version.is_mutable = parts.get("is_mutable", False)
     return parts[key]
 
 

@@ -214,12 +214,9 @@ class FunctionMaker(Session):
                 batch_wait_s=batch_wait_s, setup=setup, replicas=replicas, around=around, **options,
             )  # fmt: skip
         if isinstance(function, RemoteFunction) and function.is_deployed(self):
-            if name or batch_size or batch_wait_s or setup or replicas or around:
-                raise InvalidArgumentError(
-                    f"function {function.title!r} is deployed: change its settings in its source file, and "
-                    "deploy it again"
-                )
-            return function.of_client(self).options(**options) if options else function.of_client(self)
+            return self._deployed(
+                function, (name, batch_size, batch_wait_s, setup, replicas, around), changes
+            )
         if isinstance(function, RemoteFunction) and function.is_plain:
             function, executor = function.function, executor or function.executor
         if isinstance(function, RemoteFunction) and (batch_size or setup or around):
@@ -235,10 +232,17 @@ class FunctionMaker(Session):
             return RemoteFunction(self, function, consistency, options=of_calls)
         registration = Registration(self, function, name, plain, kind=executor or "")
         if name is not None:
-            stored = self._for_callers_by_name(name, of_calls) if options else b""
-            registration.register()
-            self._store_options(name, stored)
+            self._publish(registration, of_calls if options else None)
         return RemoteFunction(self, registration, consistency, options=of_calls)
+
+    def _deployed(self, function: RemoteFunction[..., Any], settings: Sequence[Any], changes: Changes) -> Any:
+        """Return a deployed function with other call options. Raises if any of its `settings` is given."""
+        if any(settings):
+            raise InvalidArgumentError(
+                f"function {function.title!r} is deployed: change its settings in its source file, and "
+                "deploy it again"
+            )
+        return function.of_client(self).options(**changes) if changes else function.of_client(self)
 
     def _submit_with(self, options: Options, function: Callable[..., Any], *args: Any) -> Future[Any]:
         registration = Registration(self, function, None, plain, kind=options.executor or "")
@@ -255,12 +259,14 @@ class FunctionMaker(Session):
         stored = self._kvs.get_bytes(OF_FUNCTIONS + name) if self.peer.has(Feature.SETTINGS) else None
         return Options.of_function(stored).of_decorator()
 
-    def _for_callers_by_name(self, name: str, options: Options) -> bytes:
-        """Return the serialized options of a function with a name. Raises BadMessageError."""
-        handler = options.on_failure
+    def _publish(self, registration: Registration, options: Options | None) -> None:
+        """Register a function with a name, and store its options for callers by name."""
+        name, handler = registration.title, options and options.on_failure
         if callable(handler) and not (isinstance(handler, RemoteFunction) and not is_private(handler.name)):
             raise unnamed_handler(name, getattr(handler, "title", None) or qualified_name(handler))
-        return options.message().SerializeToString()
+        stored = options.message().SerializeToString() if options else b""
+        registration.register()
+        self._store_options(name, stored)
 
     def _store_options(self, name: str, options: bytes) -> None:
         """Replace the options that a decorator has given the earlier function of this name."""

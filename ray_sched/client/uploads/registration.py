@@ -39,6 +39,7 @@ from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.runtime import nesting, program_warnings
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import BATCH_BYTES
 
@@ -82,13 +83,26 @@ class Snapshot:
         self._large = [each for each in captured.large if not (checked and checked.has(each))]
 
     def is_current(self) -> bool:
+        return self.has_same_variables() and self._program == self._version()
+
+    def has_same_variables(self) -> bool:
         if self._contents is not None:
             self.captured.count_checks(_large_checks, self._large)
             if not self._contents.is_same():
                 return False
         if self.changes.counts and not self.changes.is_same():
             return False
-        return (self._is_checked or self.captured.is_same()) and self._program == self._version()
+        return self._is_checked or self.captured.is_same()
+
+    def warn_if_calls_wait(self, client: Session, name: str) -> None:
+        """Call this before a new registration replaces this one under a public name."""
+        headers = {call.header for call in client.calls.channel.table.unfinished.copy().values()}
+        pending = [each.name for each in map(pb.CallHeader.FromString, headers) if not each.options.detached]
+        if name in pending and not self.has_same_variables():
+            program_warnings.warn(
+                f"the variables of {name} have changed, and its calls that still wait may see the new "
+                "values, because they refer to it by name: pass such values as arguments"
+            )
 
     def missing(self, code: ReachedCode) -> ReachedCode:
         """Return the code that the function's pickle lacks."""
@@ -119,21 +133,29 @@ class Registration:
         is_lasting: bool = False,
         code: ReachedCode = frozenset(),
         checked: Captured | None = None,
+        title: str = "",
     ) -> None:
         """`wrap` makes the function that executors run. `kind` is the kind of executor for other programs.
 
         `captured` is what the function refers to, if the caller checks that for changes. With `is_lasting`, a
         private function needs nothing else that expires, so the group can keep it after the program's end.
-        `code` is further code for the arguments. For `checked` see `Snapshot`.
+        `code` is further code for the arguments. For `checked` see `Snapshot`. A private name begins with
+        `title`, by default with the function's own name.
         """
-        check_callable(function, public_name or qualified_name(function))
+        self.title = public_name or title or qualified_name(function)
+        check_callable(function, self.title)
         self._settings = function.settings if isinstance(function, Served) else NO_SETTINGS
         if self._settings != NO_SETTINGS:
-            client.peer.require(Feature.SETTINGS, f"function {public_name or qualified_name(function)!r}")
+            client.peer.require(Feature.SETTINGS, f"function {self.title!r}")
         self._client = client
         self.function = function
         self._public_name = public_name
         self.is_private = public_name is None
+        self.is_sent_whole = self.is_private and not kind and self._settings == NO_SETTINGS
+        """Whether its code is a part of each version that refers to it. Otherwise only its name is.
+
+        Other executors may lack the packages of a kind. A batch or a `setup` needs one name for all callers.
+        """
         self._wrap = wrap
         self._kind = kind
         self._is_lasting = is_lasting
@@ -152,8 +174,6 @@ class Registration:
         self._large: list[Piece] = []
         self._calls_with_body = 0
         self._snapshot: Snapshot | None = None
-        self._building: Snapshot | None = None
-        """The next snapshot, while the function is pickled. A recursive one contains its own fingerprint."""
         self._renew_at = 0.0
         self._renewal = 0
         """`Renewals.number` when it was registered."""
@@ -166,7 +186,7 @@ class Registration:
             return self._name, b""
         with self._lock:
             if self._message is None or not self._is_current():
-                self._message = self._build(self._public_name or qualified_name(self.function))
+                self._message = self._build()
             if not self._calls_with_body:
                 return self.register(), b""
             self._calls_with_body -= 1
@@ -202,7 +222,7 @@ class Registration:
         """Return a new registration of the function, with further code. For `checked` see `Snapshot`."""
         return Registration(
             self._client, self.function, None, self._wrap, kind=self._kind, is_lasting=self._is_lasting,
-            code=code, checked=checked,
+            code=code, checked=checked, title=self.title,
         )  # fmt: skip
 
     def target(self, *, may_send_body: bool) -> CallTarget:
@@ -228,17 +248,17 @@ class Registration:
         if not self._is_due():
             return self._name
         with self._lock:
-            title = self._public_name or qualified_name(self.function)
             if self._is_pickling:  # pickling the function asks for its own name
-                self._recursive_name = self._recursive_name or self._generated(title, os.urandom(16).hex())
+                self._recursive_name = self._recursive_name or self._generated(os.urandom(16).hex())
                 return self._public_name or self._recursive_name
             if self._message is None or not self._is_current():
-                self._message = self._build(title)
+                self._message = self._build()
             elif self._snapshot is not None:
                 self._is_pickling = True  # this function may be one of the remote ones
                 try:
                     for remote in self._snapshot.captured.remote:  # they expire, too
-                        _ = remote.name
+                        if remote.is_sent_by_name:
+                            _ = remote.name
                 finally:
                     self._is_pickling = False
             message = self._message
@@ -257,25 +277,30 @@ class Registration:
 
     @property
     def fingerprint(self) -> str:
-        """The hash of what the registered function does; "" if it has a public name."""
-        snapshot = self._building or self._snapshot
-        return "" if self._public_name is not None or snapshot is None else snapshot.fingerprint
+        """The hash of what the function does; "" if it has a public name."""
+        if not self.is_private:
+            return ""
+        if self._is_current():
+            return self.snapshot.fingerprint
+        return fingerprint_of(captured_with(self.function, self._code))
 
     def _is_current(self) -> bool:
         return self._snapshot is not None and self._snapshot.is_current()
 
-    def _build(self, title: str) -> cb.Function:
+    def _build(self) -> cb.Function:
+        if self._snapshot is not None and not self.is_private:
+            self._snapshot.warn_if_calls_wait(self._client, self.title)
         captured = self._captured or captured_with(self.function, self._code)
         snapshot = Snapshot(self._client, self.function, captured, self._captured or self._checked)
         met: list[Any] = []
         is_brief = self.is_private and not self._is_lasting
         may_split = is_brief and self._client.peer.splits_code
         large: list[Piece] | None = [] if may_split else None
-        self._is_pickling, self._building = True, snapshot
+        self._is_pickling = True
         try:
             message = build_function(
                 self._wrap(self.function),
-                title,
+                self.title,
                 snapshot.captured,
                 expires=is_brief,
                 large=large,
@@ -285,7 +310,7 @@ class Registration:
                 met=met,
             )
         finally:
-            self._is_pickling, self._building = False, None
+            self._is_pickling = False
         message.kind, message.expires, self._large = self._kind, self.is_private, large or []
         message.batch_size, message.batch_wait_s, message.replicas = self._settings[:3]
         if message.replicas and (left_out := sources.current().left_out):
@@ -298,15 +323,15 @@ class Registration:
             0.0,
         )
         if self.is_private:
-            message.name = self._recursive_name or self._generated(title, hashlib.sha256(body).hexdigest())
+            message.name = self._recursive_name or self._generated(hashlib.sha256(body).hexdigest())
         self._snapshot, self._captured = snapshot, None
         snapshot.pickled_code.update(met)
         self._versions.clear()
         self.result_code.update(in_results(snapshot.captured))
         return message
 
-    def _generated(self, title: str, digest: str) -> str:
-        name = f"{title}{GENERATED_MARK}{digest[:12]}"
+    def _generated(self, digest: str) -> str:
+        name = f"{self.title}{GENERATED_MARK}{digest[:12]}"
         if self._settings == NO_SETTINGS:
             return name
         return private_name(name, self._settings._replace(program=self._client.calls.program))
@@ -337,7 +362,7 @@ class MapVersions:
         if is_same and ChangeCounts(captured).counts == self._snapshot.changes.counts:
             return registration.target_for(code, may_send_body=self._may_send_body) or self.latest
         program_warnings.warn(
-            f"the variables of {qualified_name(registration.function)} have changed during a map, and an "
+            f"the variables of {registration.title} have changed during a map, and an "
             "item has new functions or classes, so later items see the new values: pass the items as a list"
         )
         return registration.version_with(code).target(may_send_body=self._may_send_body)

@@ -6,7 +6,7 @@ a copy of these. Large arrays share their memory with the copy until one of them
 
 What exists once in a process stays from call to call: modules, classes, global variables, and results that
 `functools.cache` keeps. So do default values that are global variables, sentinels, and memmaps
-that write to their files, and `nonlocal` variables that a class or a global function has, too.
+that write to their files, and `nonlocal` variables that global variables or classes reach, too.
 A function with `setup` keeps everything.
 
 All copies share the large containers that the code only reads (`read_only.py`). If the other objects have
@@ -44,7 +44,7 @@ from typing import Any, Final
 
 from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of, write_at
 from ray_sched.code.byte_code import assigned_cells, codes_in
-from ray_sched.code.captured import ACCESSORS, CACHED, CONSTANTS, is_code, is_imported, parts_of
+from ray_sched.code.captured import CACHED, CONSTANTS, Captured, is_code, is_imported, parts_of
 from ray_sched.code.served import Served
 from ray_sched.executor.code.read_only import read_only_containers
 from ray_sched.pickling import from_script, installed_variable, take_if_large
@@ -65,6 +65,8 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
 
     This is the same function if it carries nothing that can be changed, or cannot be copied.
     """
+    if type(function) is FunctionType and not function.__closure__ and not parts_of(function):
+        return function
     shared: Collection[int] = ()
     try:
         with suppress(Exception):  # an object may raise anything when it is inspected
@@ -295,18 +297,8 @@ def _cells_that_stay(copied: list[FunctionType], kept: list[object]) -> set[int]
     """Return the ids of the `nonlocal` variables that copied functions share with global code or classes."""
     if not (cells := {id(cell) for each in copied for cell in each.__closure__ or ()}):
         return cells
-    left, seen = [*kept, *chain(*map(_globals_of, copied))], dict[int, Any]()
-    while left:
-        if id(each := left.pop()) in seen:
-            continue
-        seen[id(each)] = each
-        if type(each) is FunctionType:
-            left += () if is_imported(each) else [*parts_of(each).values(), *_globals_of(each)]
-        elif issubclass(type(each), type):
-            left += [*each.__bases__, *vars(each).values()] if is_own(str(each.__module__)) else ()
-        elif type(each) in (CACHED, MethodType, classmethod, staticmethod, property, functools.partial):
-            left += [getattr(each, name, None) for name in ("__wrapped__", *ACCESSORS)]
-    staying = [each for each in seen.values() if type(each) is FunctionType]
+    shared = [each for each in kept if type(each) is not tuple]  # those have a function's whole namespace
+    staying = Captured(*shared, *chain(*map(_globals_of, copied))).functions
     cells.intersection_update(id(cell) for each in staying for cell in each.__closure__ or ())
     return cells and cells & assigned_cells([*copied, *staying])
 

@@ -216,12 +216,20 @@ class Functions:
                 if not (can_move and self._joins(error, loaded.program, stored_value(loaded.body))):
                     raise
                 loaded = self._others[name] = replace(self._load(name, loaded.body), code=loaded.code)
-        if loaded.version and (loaded.version.is_spent or (loaded.variables and _lacks_variables(loaded))):
+        if (version := loaded.version) and (
+            version.is_spent
+            or (version.waiting_calls and version.is_mutable)
+            or (loaded.variables and self._lacks_variables(loaded.program, loaded.variables))
+        ):
             loaded = self._restarted(name, loaded)
         if loaded.run and sources.given is not None and sources.given.run != loaded.run:
             sources.given = sources.given._replace(run=loaded.run)  # for the functions that this one sends
         self._used_s[loaded.run] = time.monotonic()
         return loaded
+
+    def _lacks_variables(self, program: LoadedProgram | None, variables: SentVariables) -> bool:
+        assert program is not None and self._programs is not None
+        return not program.variables.are_set(variables, self._programs.check_variables)
 
     def _restarted(self, name: str, loaded: LoadedFunction) -> LoadedFunction:
         """Load a function again whose state no longer fits. A class or a `setup` only gets its variables."""
@@ -586,11 +594,6 @@ class Functions:
         made = load()
         program.variables.complete(variables, version or unpickling.Version())
         return made
-
-
-def _lacks_variables(loaded: LoadedFunction) -> bool:
-    assert loaded.variables is not None
-    return loaded.program is not None and not loaded.program.variables.are_set(loaded.variables)
 
 
 def _annotation_names(loaded: LoadedFunction) -> dict[str, Any]:

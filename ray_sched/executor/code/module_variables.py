@@ -7,7 +7,11 @@ of an earlier epoch are loaded again, because their scripts may rely on its stat
 
 Versions of a script share the modules, but each has its own script variables. So a function also begins a new
 epoch if calls have left a state that spans both: a module's flag may say that the script's table is loaded.
-Calls that overlap cannot get epochs of their own. If they leave such a state, the program gets a warning.
+Async and threaded calls that overlap cannot get epochs of their own. If they leave such a state, the program
+gets a warning.
+
+While a call waits for nested calls, its epoch is *held*. A function that may change variables then runs in
+another epoch, which has no mutable object in common with the held one.
 
 A variable keeps the object that the import has made if the program's value is equal to it. So sentinels keep
 their identity, and so do objects that other objects refer to. Afterwards, the definitions that have come with
@@ -49,6 +53,10 @@ from ray_sched.runtime import program_warnings
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.own_modules import is_own
 
+CheckChange = Callable[[bool], None]
+"""Raises if the epoch must not end now. With True, the call had better run in another process: it would take
+turns with its caller, and each turn clears the caches."""
+
 
 class _Unit(NamedTuple):
     """Variables that are set together, because they have objects in common."""
@@ -64,6 +72,7 @@ class SentVariables:
 
     def __init__(self, sent: Mapping[str, bytes]) -> None:
         self.sent = sent
+        self.is_mutable = marks.MUTABLE in sent
         self.epoch: _Epoch | None = None
         """The epoch in which they were set."""
         self.stamps: dict[str, object] = {}
@@ -77,7 +86,7 @@ class SentVariables:
         """When it last became `_Epoch.latest`, on the monotonic clock."""
         holders: dict[str, list[str]] = {}
         for name, value in sent.items():
-            is_note = name.endswith(marks.OF_SCRIPT) or name.startswith(marks.IN_SCRIPT)
+            is_note = name.endswith(marks.OF_SCRIPT) or name.startswith((marks.IN_SCRIPT, marks.MUTABLE))
             if name not in self.checksums and not is_note and marks.GROUP not in name:
                 home = value[1:].decode() if value[:1] == marks.SAME_AS else name
                 holders.setdefault(home, []).append(name)
@@ -114,6 +123,8 @@ class _Epoch:
     """The function that has run last."""
     functions: WeakSet[SentVariables] = field(default_factory=WeakSet)
     """Those with variables of the script. The set is emptied by a warning about them."""
+    of_nested_calls: SavedVariables | None = None
+    """The epoch that was used while this one was held. It is used again, with what its calls have loaded."""
 
 
 @dataclass(eq=False)
@@ -121,6 +132,8 @@ class SavedVariables:
     """The state of the variables when a function began to wait."""
 
     epoch: _Epoch | None = None
+    is_of_caller: bool = False
+    """Whether the function waits for nested calls, and so holds the epoch."""
     objects: dict[Place, Any] = field(default_factory=dict)
     """What they had at the end of that epoch. The function may have changed them."""
 
@@ -142,10 +155,12 @@ class ModuleVariables:
         self._warnings: list[str] = []
         """The warnings that wait for a call, through which they reach the program."""
         self._saved = WeakSet[SavedVariables]()
+        self._has_caches = False
+        """Whether the end of an epoch has found something in a cache."""
 
-    def save(self) -> SavedVariables:
+    def save(self, *, is_of_caller: bool) -> SavedVariables:
         """Return the present state, for `resume`."""
-        self._saved.add(saved := SavedVariables(self._epoch))
+        self._saved.add(saved := SavedVariables(self._epoch, is_of_caller))
         return saved
 
     def has(self, saved: SavedVariables) -> bool:
@@ -155,15 +170,19 @@ class ModuleVariables:
     def resume(self, saved: SavedVariables) -> None:
         """Return to the epoch of `save`, with the objects that the variables had at its end."""
         if saved.epoch is not None and not self.has(saved):
+            if saved.is_of_caller and not self._is_held(self._epoch):
+                saved.epoch.of_nested_calls = self.save(is_of_caller=False)
             self._end_epoch()
             self._epoch = saved.epoch
             for place, value in saved.objects.items():
                 self._replace(place, value)
 
-    def are_set(self, variables: SentVariables) -> bool:
+    def are_set(self, variables: SentVariables, before_change: CheckChange) -> bool:
         """Return whether a function can run without `set`. Each of its calls runs this."""
         if self._warnings:
             self._send_warnings()
+        if variables.is_mutable:
+            self._leave_held_epoch(before_change)
         epoch = self._epoch
         if variables.epoch is not epoch:
             return False
@@ -173,16 +192,18 @@ class ModuleVariables:
             epoch.latest, variables.latest_since = variables, time.monotonic()
         return True
 
-    def set(self, variables: SentVariables, before_change: Callable[[], None]) -> None:
+    def set(self, variables: SentVariables, before_change: CheckChange) -> None:
         """Set a function's variables, except `with_script`. Raises what importing and unpickling raise.
 
         `before_change` is called if the epoch is going to end.
         """
+        if variables.is_mutable:
+            self._leave_held_epoch(before_change)
         try:
             if not self.is_fixed and not self._agrees(variables):
-                before_change()
+                before_change(False)
                 self._end_epoch()
-            taken: dict[int, object] = {}
+            taken = self._objects_of_other_epochs()
             for unit in sorted(variables.units, key=lambda unit: not any(self._known(unit))):
                 self._add(unit, variables, taken)
                 for each in chain(*self._known(unit)):
@@ -211,7 +232,7 @@ class ModuleVariables:
         variables.version, variables.latest_since = version, time.monotonic()
         variables.epoch, epoch.latest = epoch, variables
 
-    def add_to_latest(self, sent: Mapping[str, bytes], before_change: Callable[[], None]) -> None:
+    def add_to_latest(self, sent: Mapping[str, bytes], before_change: CheckChange) -> None:
         """Set the variables of an old job's argument, beside those of its function."""
         latest = self._epoch.latest
         own = latest.sent if latest is not None and not latest.with_script else {}
@@ -226,6 +247,25 @@ class ModuleVariables:
             program_warnings.warn(self._warnings.pop(0))
 
     # --- epochs ---
+
+    def _is_held(self, epoch: _Epoch | None) -> bool:
+        return any(each.is_of_caller and each.epoch is epoch for each in self._saved)
+
+    def _leave_held_epoch(self, before_change: CheckChange) -> None:
+        if not self._saved or self.is_fixed or not self._is_held(self._epoch):
+            return
+        before_change(self._has_caches)
+        former, self._epoch.of_nested_calls = self._epoch.of_nested_calls, None
+        if former is None or self._is_held(former.epoch):
+            self._end_epoch()
+        else:
+            self.resume(former)
+
+    def _objects_of_other_epochs(self) -> dict[int, object]:
+        """Return the imported objects of the epochs that will be resumed, except for sentinels."""
+        epochs = {each.epoch for each in self._saved if each.epoch and each.epoch is not self._epoch}
+        values = [each for epoch in epochs for each in epoch.values.values() if each.is_imported]
+        return {key: obj for each in values for key, obj in each.objects.items() if type(obj) is not object}
 
     def _agrees(self, variables: SentVariables) -> bool:
         """Return whether the epoch is a state of the program that has sent these variables."""
@@ -327,6 +367,7 @@ class ModuleVariables:
                     self._imported.setdefault(owner._replace(name=name), MISSING)
                 for cached in () if owner.owner else caches_of(value):
                     if is_own(cached.__module__):
+                        self._has_caches |= cached.cache_info().currsize > 0
                         cached.cache_clear()
         for saved in self._saved:
             if saved.epoch is self._epoch:

@@ -32,7 +32,7 @@ from ray_sched import reference
 from ray_sched.code import sources, variables
 from ray_sched.code.sources import IMPORT_FOLDERS, MANIFEST, Manifest, Sources
 from ray_sched.code.surroundings import ProcessSurroundings
-from ray_sched.executor.code.module_variables import ModuleVariables, SavedVariables
+from ray_sched.executor.code.module_variables import CheckChange, ModuleVariables, SavedVariables
 from ray_sched.executor.code.release_finder import ReleaseFinder
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.executor.process.process_settings import ProgramSettings
@@ -252,7 +252,7 @@ class LoadedPrograms:
         self.current: LoadedProgram | None = None
         self.check_switch: Callable[[], None] = lambda: None
         """Raises CannotShareError unless the process may get another program."""
-        self.check_variables: Callable[[], None] = lambda: None
+        self.check_variables: CheckChange = lambda is_costly: None
         """Raises CannotShareError unless variables may get other values."""
         self.warns_of_unsent = False
         """Whether to log imports from the program's own folders. A release must not change unnoticed."""
@@ -303,10 +303,11 @@ class LoadedPrograms:
         self._known[own.digest, value.surroundings, run if program.tops else ""] = present
         return True
 
-    @property
-    def state(self) -> ProcessState:
-        """The current program and its variables, as `resume` takes them."""
-        return self.current, SavedVariables() if self.current is None else self.current.variables.save()
+    def state(self, *, is_of_caller: bool) -> ProcessState:
+        """Return the current program and its variables, as `resume` takes them."""
+        if self.current is None:
+            return None, SavedVariables()
+        return self.current, self.current.variables.save(is_of_caller=is_of_caller)
 
     def is_in(self, program: LoadedProgram | None, variables: SavedVariables) -> bool:
         """Return whether `resume` would change nothing."""

@@ -118,9 +118,12 @@ class Occupancy:
         elif self._left_running():
             raise CannotShareError(Obstacle.THREADS)
 
-    def check_variables(self) -> None:
-        """Check rule 2 before the present thread changes variables."""
+    def check_variables(self, is_costly: bool = False) -> None:
+        """Check rule 2 before the present thread changes variables: see `CheckChange`."""
         own = self._stack.of_this_thread()
+        # Deeper calls stay, because a recursion would need a process for each level.
+        if is_costly and own is not None and own.depth == 1 and not _runs_bound_call(own):
+            raise CannotShareError(Obstacle.FUNCTIONS)
         if self._tasks.are_running:
             if _runs_bound_call(own) and time.monotonic() - self._bound_since >= BOUND_S:
                 self._bound_since = math.inf

@@ -550,7 +550,11 @@ class RunThread:
         with parts.lock:
             for request in () if for_reader else function.requests:
                 request.noted().has_waited = True
-            needs, since = None if programs is None else programs.state, time.monotonic()
+            version = function.requests[0].version if function.requests and not for_reader else None
+            if version is not None:
+                version.waiting_calls += 1
+            needs = None if programs is None else programs.state(is_of_caller=not for_reader)
+            since = time.monotonic()
             if parts.stack.begin_wait(function, needs, for_reader=for_reader):
                 function.changes = parts.settings.begin_wait()
                 given = function, function.waits
@@ -562,6 +566,8 @@ class RunThread:
             yield
         finally:
             with parts.lock:
+                if version is not None:
+                    version.waiting_calls -= 1
                 if parts.stack.end_wait(function):
                     self._report()
                     parts.receiver.wake()  # the thread that took over

@@ -4,6 +4,8 @@ import functools
 import os
 import uuid
 
+import ray_sched
+
 scale, products, ready = 1, {}, False
 listed, is_filled = [], False
 
@@ -24,6 +26,11 @@ def fill_once(target):
     if not is_filled:
         target["tea"], is_filled = 3, True
     return target["tea"]
+
+
+@ray_sched.function
+def declared_scale(after=None):
+    return scale
 
 
 @functools.cache

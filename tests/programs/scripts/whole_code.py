@@ -214,26 +214,111 @@ def fill_later():
     return factor * plugins.fill_once(rates)
 
 
+in_threads, futures = client.function(fill_later, threads=8), []
+with warnings.catch_warnings(record=True) as caught:
+    warnings.simplefilter("always")
+    for factor in range(6):  # noqa: B007
+        futures.append(in_threads())
+    results = [each.exception() or each.result() for each in futures]
+is_warned = any("move 'rates' into the module" in str(each.message) for each in caught)
+assert is_warned or results == [3 * each for each in range(6)], results
+
+
+# %% a nested call has its own flag and its own table
 def fill_after_call():
     return client.submit(lambda: plugins.fill_once(fees)).result() and plugins.fill_once(fees)
 
 
-def right_or_warned(name, submit, factors):
-    global factor
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        futures = []
-        for factor in factors:  # noqa: B007
-            futures.append(submit())
-        results = [each.exception() or each.result() for each in futures]
-    is_warned = any(f"move {name!r} into the module" in str(each.message) for each in caught)
-    assert is_warned or results == [3 * each for each in factors], results
-
-
 fees = {}
-right_or_warned("rates", client.function(fill_later, threads=8), range(6))
 plugins.is_filled = None  # a change, so that executors forget that they have filled `rates`
-right_or_warned("fees", client.function(fill_after_call), [1] * 6)
+assert [client.submit(fill_after_call).result() for _ in range(6)] == [3] * 6
+
+
+# %% a nested call changes nothing for its caller
+def change(value):
+    plugins.scale = plugins.products["key"] = value
+
+
+def is_unchanged(value):
+    before = plugins.scale, {**plugins.products}
+    client.submit(change, value).result()
+    return before == (plugins.scale, plugins.products)
+
+
+assert all(client.submit(is_unchanged, value).result() for value in range(5, 11))
+depths = []
+
+
+@client.function
+def descend(depth):
+    before = [*depths]
+    if depth:
+        assert descend(depth - 1).result()
+    is_same = depths == before
+    depths.append(depth)
+    return is_same
+
+
+assert descend(4).result()
+
+
+# %% a captured remote function has its code, and sees what its caller has assigned
+@client.function
+def scales():
+    return scale, plugins.scale
+
+
+def with_scales(value):
+    global scale
+    scale = plugins.scale = value
+    return {scales().result(), scales.function(), (plugins.declared_scale().result(),) * 2}
+
+
+assert [*client.map(with_scales, range(10, 16))] == [{(each, each)} for each in range(10, 16)]
+
+# %% a function that is called by its name cannot see that, so there is a warning
+by_name = client.function(lambda: scale, name="whole_code.scale")
+
+
+def before_named():
+    global scale
+    scale = 0
+    return by_name().result()
+
+
+with warnings.catch_warnings(record=True) as caught:
+    client.submit(before_named).result()
+assert ["assigns 'scale'" in str(each.message) for each in caught] == [True]
+with warnings.catch_warnings(record=True) as caught:
+    gated = client.function(lambda _: scale, name="whole_code.gated")
+    waiting = gated(client.submit(time.sleep, 3))
+    scale += 1
+    assert gated(None).result() == scale
+assert waiting.result() == scale - 1 or "calls that still wait" in str(caught[0].message)
+
+# %% waiting calls of a module's remote function keep their variables
+futures, slow = [], client.submit(time.sleep, 1)
+for plugins.scale in 2, 3, 4:
+    futures.append(plugins.declared_scale(slow))
+assert [each.result() for each in futures] == [2, 3, 4]
+plugins.scale = 1
+
+
+# %% a closure in a global container shares a nonlocal variable with the function
+def make_setter():
+    value = 0
+    getters["value"] = lambda: value
+
+    def set_and_get(new):
+        nonlocal value
+        value = new
+        return getters["value"]()
+
+    return set_and_get
+
+
+getters = {}
+assert [*client.map(make_setter(), ITEMS)] == ITEMS
 
 # %% the check for changes never stops
 stock = dict.fromkeys(range(5000), 0)

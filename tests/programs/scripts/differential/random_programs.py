@@ -30,6 +30,7 @@ class @Box:
     value = 0
     def __init__(self, content=None): self.content = content
 @gamma = @Box()
+@mark, @marks, @getters = 0, [0], {}
 @registry, @listed = {}, []
 class @Base:
     def __init_subclass__(cls):
@@ -42,6 +43,7 @@ def @once(key, function):
         function()
         @done.add(key)
 """
+DECLARED = "import ray_sched\n@ray_sched.function\ndef shop_task{0}(v, after=None): return shop_act{0}(v)"
 HOLDERS = [
     ("@holder# = [$gamma]", "@holder#[0]"),
     ("@holder# = {'key': ($gamma,)}", "@holder#['key'][0]"),
@@ -138,6 +140,7 @@ class Side:
 
 module = Side("shop_")
 script = Side("own_")
+module.parts += map(DECLARED.format, range(ACTIONS))
 Path("shop.py").write_text("\n".join(module.parts))
 shop = importlib.import_module("shop")
 exec("\n".join(script.parts))
@@ -177,6 +180,49 @@ def with_own(first):
     def run(obj, v):
         time.sleep(0.001)  # so that calls in threads overlap
         return first(v), use(obj, v), first(v)
+
+    return run
+
+
+def with_cell(first):
+    """Return a function with a `nonlocal` variable that a closure in a global container has, too."""
+    value = None
+    own_getters["value"] = lambda: value  # noqa: F821
+
+    def set_and_get(v):
+        nonlocal value
+        value = first(v)
+        return own_getters["value"]()  # noqa: F821
+
+    return set_and_get
+
+
+def marks():
+    return own_mark, shop.shop_mark, shop.shop_marks[0]
+
+
+def set_marks(value):
+    global own_mark
+    own_mark = shop.shop_mark = shop.shop_marks[0] = value
+
+
+def as_captured(function):
+    """A nested call sees what its caller has assigned, and the caller does not see what that call assigns."""
+    assigns = chance.random() < 0.5
+
+    @client.function
+    def inner(*args):
+        seen = marks()
+        set_marks(time.monotonic())
+        return seen, function(*args)
+
+    def run(*args):
+        if assigns:
+            set_marks(time.monotonic())
+        before = marks()
+        seen, result = inner(*args).result()
+        is_right = marks() == before and (seen == before or not assigns)
+        return result if is_right and inner.function(*args)[1] == result else (before, seen, marks())
 
     return run
 
@@ -241,20 +287,28 @@ def start(way, function, items):
     """Make the calls, and return an iterator over their results."""
     if way == "map":
         return client.map(function, *zip(*items, strict=True), chunksize=chance.choice([None, 2]))
-    if way in ("function", "threads"):
+    if way == "declared":  # the calls wait while the program changes its variables
+        slow = client.submit(time.sleep, 0.05)
+        futures = [vars(shop)[function.__name__](*item, slow) for item in items]
+    elif way in ("function", "threads"):
         if (way, function) not in remotes:
             remotes[way, function] = client.function(function, threads=4 if way == "threads" else None)
         futures = [remotes[way, function](*item) for item in items]
     else:
-        wrap = {"submit": same, "async": as_async, "nested": as_nested}[way]
+        wrap = {"submit": same, "async": as_async, "nested": as_nested, "captured": as_captured}[way]
         futures = [client.submit(wrap(function), *item) for item in items]
     return (each.result() for each in futures)
 
 
 def step():
     """Make calls twice, with changes before they have ended. Return the results and the expected ones."""
-    way = chance.choice(["map", "map", "submit", "function", "threads", "async", "nested"])
-    function, v = chance.choice([use, with_own(any_of("act")), any_of("act")]), 5
+    way = chance.choice(
+        ["map", "map", "submit", "function", "threads", "async", "nested", "captured", "declared"]
+    )
+    functions, v = [use, use, with_own(any_of("act")), any_of("act"), with_cell(any_of("act"))], 5
+    function = chance.choice(functions)
+    if way == "declared":
+        function = vars(shop)[f"shop_task{chance.randrange(ACTIONS)}"].function
     started, expected = [], []
     for _ in range(2):
         values = [any_value() for _ in range(3)] if function.__name__ in ("use", "run") else []
