@@ -196,10 +196,11 @@ def _anonymous_bytes(pid: int) -> int:
 
 
 def _file_bytes(pid: int, since: float) -> int:
+    """Return the size of a node's newly written files. Freeing an earlier value only renames its file."""
     sizes = {}
     for path in Path(f"/proc/{pid}/root/dev/shm").glob("ray_sched-*/*/*"):
         with contextlib.suppress(FileNotFoundError):
-            if (file := path.stat()).st_ctime >= since:
+            if (file := path.stat()).st_mtime >= since:
                 sizes[file.st_ino] = 512 * file.st_blocks
     return sum(sizes.values())
 
