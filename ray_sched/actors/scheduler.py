@@ -27,7 +27,7 @@ import ray
 
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Threads, Worker
-from ray_sched.cluster.actor_process import prepare_process, run_or_exit
+from ray_sched.cluster.actor_process import freeze_loaded_objects, prepare_process, run_or_exit
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import GossipState
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
@@ -132,6 +132,7 @@ class SchedulerActor:
         self._thread = threading.Thread(target=run_or_exit, args=(self._run,), name="scheduler", daemon=True)
         self._thread.start()
         self._metrics = MetricsPublisher(config, "scheduler", self.samples)
+        freeze_loaded_objects()
 
     def _run(self) -> None:
         from ray_sched.scheduler.migrations import migrate
@@ -249,8 +250,8 @@ class SchedulerActor:
         return self._handle
 
     @ray.method(concurrency_group="api")
-    async def serve(self, turn: bytes, body: bytes, *resolved: Any) -> Any:
-        return await self._handle_methods().serve(turn, body, resolved)
+    async def serve(self, body: bytes, *resolved: Any) -> Any:
+        return await self._handle_methods().serve(body, resolved)
 
     register = _direct("register")
     register_dag = _direct("register_dag")

@@ -161,8 +161,8 @@ class Method:
         serve = self._actor.serve.options(**for_ray) if for_ray else self._actor.serve
         body, *refs = request.packed()
         counter = _counters.get(key := hash(self._actor)) or _counters.setdefault(key, TurnCounter())
-        with counter.sending(is_counted=not refs) as turn:
-            return serve.remote(turn.packed(), body, *refs)
+        # Each argument costs Ray time, and pickle ignores the bytes after its end.
+        return serve.remote(body + counter.next(is_counted=not refs).packed(), *refs)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):

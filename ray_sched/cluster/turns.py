@@ -4,18 +4,20 @@ The sender counts its requests, and each says how many have come before it. One 
 is not counted, so it holds up no later one.
 
 Ray also starts the tasks of a burst one by one, and then each call would be a message of its own to the
-Ingress and to an executor. So the requests of a long burst wait for each other briefly, and start together.
+Ingress and to an executor. So requests that have queued in Ray wait for each other briefly, and start
+together.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import struct
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -26,32 +28,32 @@ GAP_S: Final = 2.0
 before a restart."""
 MAX_SENDERS: Final = 10_000
 
-BURST_GAP_S: Final = 0.0002
-"""A request continues a burst if it follows the previous one within this time. No reply is that fast."""
-MIN_BURST: Final = 10
-"""The first requests of a burst are not delayed."""
-QUIET_PER_REQUEST_S: Final = 0.0001
-"""A burst is over after a time without arrivals. That time grows by less than Ray needs for each request."""
+MIN_QUEUED_S: Final = 0.004
+"""A request belongs to a burst if it took this much longer to arrive than its sender's fastest one."""
+DRIFT: Final = 0.01
+"""How fast that fastest time is forgotten, in seconds per second. The two clocks differ by far less."""
+QUIET_SHARE: Final = 1 / 8
+"""A burst is over after a time without arrivals: this share of the time that a request has queued."""
 MAX_QUIET_S: Final = 0.02
 MAX_GATHERED: Final = 100
 
-_PACKED: Final = struct.Struct("<8sQ?Q")
+_PACKED: Final = struct.Struct("<8sQ?d")
 
 
 class Turn(NamedTuple):
     sender: bytes
     after: int
     is_counted: bool
-    in_burst: int = 0
-    """How many requests the sender has made just before this one."""
+    sent_at: float = 0.0
+    """The sender's monotonic time. Only a counted request has one."""
 
     def packed(self) -> bytes:
-        """Return the turn as bytes, which Ray passes on without pickling."""
+        """Return the bytes that end a request."""
         return _PACKED.pack(*self)
 
     @staticmethod
-    def unpacked(raw: bytes) -> Turn:
-        return Turn(*_PACKED.unpack(raw))
+    def unpacked(request: bytes) -> Turn:
+        return Turn(*_PACKED.unpack_from(request, -_PACKED.size))
 
 
 class TurnCounter:
@@ -61,47 +63,55 @@ class TurnCounter:
         self._sender = os.urandom(8)
         self._lock = threading.Lock()
         self._count = 0
-        self._in_burst = 0
-        self._sent_at = -BURST_GAP_S
 
-    @contextlib.contextmanager
-    def sending(self, *, is_counted: bool) -> Iterator[Turn]:
-        """Yield the turn of a request that the block sends."""
+    def next(self, *, is_counted: bool) -> Turn:
+        """Return the turn of a request that is sent now."""
         with self._lock:
-            self._in_burst = self._in_burst + 1 if time.monotonic() - self._sent_at < BURST_GAP_S else 0
-            turn = Turn(self._sender, self._count, is_counted, self._in_burst)
+            turn = Turn(self._sender, self._count, is_counted, time.monotonic() if is_counted else 0.0)
             self._count += is_counted
-        yield turn
-        self._sent_at = time.monotonic()
+        return turn
 
 
 class _Sender:
     def __init__(self) -> None:
         self._gathered: list[tuple[Turn, asyncio.Event]] = []
+        self._in_burst = 0
+        """How many of the gathered requests have queued."""
+        self._fastest_s = math.inf
         self.lock = asyncio.Lock()
         self._arrived = 0
         self._awaited: dict[int, asyncio.Event] = {}
 
     async def gather(self, turn: Turn) -> None:
         """Wait while further requests of a burst arrive. All continue in one iteration of the event loop."""
+        queued_s = self._queued_s(turn)
+        self._in_burst += queued_s >= MIN_QUEUED_S
+        if not self._in_burst:
+            return
         if not self._gathered:
-            if turn.in_burst < MIN_BURST:
-                return
-            quiet_s = min(turn.in_burst * QUIET_PER_REQUEST_S, MAX_QUIET_S)
+            quiet_s = min(queued_s * QUIET_SHARE, MAX_QUIET_S)
             asyncio.get_running_loop().call_later(quiet_s, self._watch_burst, 1, quiet_s)
         released = asyncio.Event()
         self._gathered.append((turn, released))
         await released.wait()
 
+    def _queued_s(self, turn: Turn) -> float:
+        """Return how much longer than the fastest one a request took. The clocks' offset cancels out."""
+        if not turn.sent_at:
+            return 0.0
+        transit_s = time.monotonic() * (1 - DRIFT) - turn.sent_at
+        self._fastest_s = min(self._fastest_s, transit_s)
+        return transit_s - self._fastest_s
+
     def _watch_burst(self, seen: int, quiet_s: float) -> None:
         """Release the gathered requests, unless more than `seen` of them belong to a burst by now."""
-        count = sum(turn.in_burst >= MIN_BURST for turn, _ in self._gathered)
-        if count > seen and len(self._gathered) < MAX_GATHERED:
-            asyncio.get_running_loop().call_later(quiet_s, self._watch_burst, count, quiet_s)
+        if self._in_burst > seen and len(self._gathered) < MAX_GATHERED:
+            asyncio.get_running_loop().call_later(quiet_s, self._watch_burst, self._in_burst, quiet_s)
             return
         for _, released in sorted(self._gathered, key=itemgetter(0)):
             released.set()
         self._gathered.clear()
+        self._in_burst = 0
 
     async def wait_for(self, count: int) -> None:
         while (arrived := self._arrived) < count:

@@ -15,8 +15,9 @@ import builtins
 import contextlib
 import inspect
 import textwrap
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from ray_sched.client.client import Client
@@ -102,6 +103,34 @@ def _subject_of(request: HandleRequest) -> str:
     return f"about {name}" if isinstance(name, str) else "about nothing"
 
 
+class _Ends:
+    """Passes the ends of calls to an event loop, and wakes it once for those that come together."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._ended = deque[asyncio.Future[None]]()
+        self._is_woken = False
+
+    def of(self, future: Future[Any]) -> asyncio.Future[None]:
+        """Return a future of the loop that ends with a call. Cancelling it does not cancel the call."""
+        waiter = self._loop.create_future()
+        future.add_done_callback(lambda _: self._on_ended(waiter))
+        return waiter
+
+    def _on_ended(self, waiter: asyncio.Future[None]) -> None:
+        self._ended.append(waiter)
+        if not self._is_woken:
+            self._is_woken = True
+            with contextlib.suppress(RuntimeError):  # in Ray's local mode, the loop ends with the time-out
+                self._loop.call_soon_threadsafe(self._pass_on)
+
+    def _pass_on(self) -> None:
+        self._is_woken = False
+        while self._ended:
+            if not (waiter := self._ended.popleft()).done():
+                waiter.set_result(None)
+
+
 class HandleMethods:
     """The methods that `docs/ray.md` describes.
 
@@ -114,6 +143,7 @@ class HandleMethods:
         self._declared = WatchedValues(kvs, config.kvs_host, Options.of_function)
         self._threads = Threads("handle", _THREADS)
         self._turns = Turns()
+        self._ends_in = lru_cache(maxsize=1)(_Ends)  # in local mode, each request has its own loop
         self._writes: set[asyncio.Event] = set()
         """The unfinished `_WRITES` from Ray's own handles. Each event is set at the end of one."""
 
@@ -121,9 +151,9 @@ class HandleMethods:
         self._threads.close()
         self._client.close()
 
-    async def serve(self, turn: bytes, body: bytes, resolved: Sequence[Any]) -> Any:
-        """Carry out a packed request. `resolved` are the values of its `ObjectRef`s."""
-        async with self._turns.take(Turn.unpacked(turn)):
+    async def serve(self, body: bytes, resolved: Sequence[Any]) -> Any:
+        """Carry out a request that ends with its `Turn`. `resolved` are the values of its `ObjectRef`s."""
+        async with self._turns.take(Turn.unpacked(body)):
             result = await self._take_effect(HandleRequest.unpacked(body, resolved))
         return await _final(result)
 
@@ -273,15 +303,8 @@ class HandleMethods:
             raise
 
     async def _result(self, future: Future[Any], timeout_s: float | None) -> RemoteValue:
-        loop, ended = asyncio.get_running_loop(), asyncio.Event()
-
-        def wake(_: object) -> None:
-            with contextlib.suppress(RuntimeError):  # in Ray's local mode, the loop ends with the time-out
-                loop.call_soon_threadsafe(ended.set)
-
-        future.add_done_callback(wake)
         with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(ended.wait(), timeout_s)
+            await asyncio.wait_for(self._ends_in(asyncio.get_running_loop()).of(future), timeout_s)
         if not future.has_ended():
             raise future.timed_out(timeout_s)
         if (raw := future.at_hand) is None:  # it is large, or the call has ended without a value
