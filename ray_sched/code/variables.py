@@ -201,6 +201,8 @@ class ModuleValues:
     def entries(self, large: list[Piece]) -> dict[str, bytes]:
         """Return the variables by name. Large pieces of their pickles are added to `large`."""
         captured, pickles = self._captured, {**self._pickles}
+        if not (pickles or captured.owners or captured.checksums):  # as for most functions of a script
+            return {}
         groups = {}
         for places, _ in self._groups:
             if places[0] in self._with_script:
