@@ -489,12 +489,7 @@ def size(name: str) -> int:
 
 def link(name: str, path: str) -> None:
     """Give a file a second name, which `make_spare` removes. Raises OSError."""
-    link_path(_path(name), path)
-
-
-def link_path(source: str, path: str) -> None:
-    """Do as `link` does, for a file in any folder of shared memory."""
-    os.link(source, path)
+    os.link(source := _path(name), path)
     if not os.path.exists(source):  # `remove` may have missed the link, and made it a spare file
         os.unlink(path)
         raise FileNotFoundError(source)
