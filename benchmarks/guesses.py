@@ -4,12 +4,14 @@
     python -m benchmarks.guesses runs [--runs 50] [--longest-s 4]
 
 `cases` are inputs that mislead the scheduler. `runs` are those of `tests/world/plain_queue.py`, on one node
-with four executors, and are compared with its oracle. Each run has new functions.
+with four executors, and are compared with its oracle, which needs one measured round trip for each call. Each
+run has new functions.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import multiprocessing
 import os
 import statistics
@@ -95,12 +97,19 @@ def _submit(
     return lambda: [each.exception() for each in futures]
 
 
+def _round_trip_s(client: ray_sched.Client) -> float:
+    """Return the median time of a call that does nothing."""
+    function = new_function(client, sleep)
+    began: list[float] = [function(0).result() for _ in range(10)]
+    return statistics.median(later - earlier for earlier, later in itertools.pairwise(began))
+
+
 def generated(client: ray_sched.Client, seeds: range, longest_s: float) -> Iterator[Check]:
     ratios, failed = [], [0]
     for seed in seeds:
         run = plain_queue.draw(seed, longest_s=longest_s, layout=(EXECUTORS, EXECUTORS))
-        attempts = attempts_of(client, run)
-        worst = max(plain_queue.results_of(run, attempts), key=plain_queue.Result.ratio)
+        call_s, attempts = _round_trip_s(client), attempts_of(client, run)
+        worst = max(plain_queue.results_of(run, attempts, call_s), key=plain_queue.Result.ratio)
         ratios.append(worst.ratio())
         failed += map(partial(plain_queue.failed_before_avoided, run), run.stages, attempts)
         if worst.ratio() > plain_queue.LIMIT:

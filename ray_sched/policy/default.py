@@ -125,7 +125,10 @@ class Policy:
             return None
         failed_nodes = {each.node for each in call.failed_on}
         better = candidates.where(lambda each: each.node not in failed_nodes)
-        if not better.all or sum(each.miss_s for each in call.inputs) > accepted_s:
+        may_leave_node = (
+            better.all if len({*failed}) > 1 else better.free
+        )  # one failure says little of a node
+        if not may_leave_node or sum(each.miss_s for each in call.inputs) > accepted_s:
             better = candidates.where(lambda each: each.name not in failed)
         if better.free:
             return self._rank(call, better)._replace(reason=EARLIER_FAILURES)

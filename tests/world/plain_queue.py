@@ -9,10 +9,11 @@ in the scheduler's order. `benchmarks/guesses.py` runs the same stages on real p
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -82,9 +83,6 @@ class Run(NamedTuple):
     per_node: int = 4
     faulty: Sequence[int] = (1,)
 
-    def has_invalid_inputs(self) -> bool:
-        return any(item.is_invalid for stage in self.stages for each in stage.phases for item in each.items)
-
 
 class Attempt(NamedTuple):
     """An attempt that the scheduler has made. Its times count from the start of its stage."""
@@ -97,23 +95,29 @@ class Attempt(NamedTuple):
 
 
 class Result(NamedTuple):
-    """The end of a phase, from the start of its stage, and the two delays that no scheduler can avoid."""
+    """The end of a phase, from the start of its stage, and the two delays that only foresight could avoid."""
 
     ours_s: float
     oracle_s: float
-    faulty_s: float
-    """The time of the phase's longest chain of attempts on faulty executors, since no call has a second copy.
+    unlucky_s: float
+    """How much later the oracle ends if it also has to wait for our attempts on faulty executors.
 
-    It is at least the time of the `UNAVOIDABLE` failures.
+    A fault and a recovery show only in calls that run there, and a running call cannot be moved. So their
+    results come as late as ours, but slow ones run side by side: a backlog on a slow executor is not excused.
+    They hold healthy executors by their `num_cpus` only until a valid call of the function has met the fault.
+    And a call that has waited for `blind_s` stays behind the calls that have passed it meanwhile.
     """
     blind_s: float
-    """The longest time after an invalid input for which the oracle has at least half of its executors busy.
-
-    Until then, invalid inputs look exactly like broken executors.
-    """
+    """How long calls have waited because invalid inputs look like a broken executor: see `_blind`."""
 
     def ratio(self, round_trips_s: float = ROUND_TRIPS_S) -> float:
-        return (self.ours_s - self.faulty_s - self.blind_s - round_trips_s) / max(self.oracle_s, AT_ONCE_S)
+        return (self.ours_s - self.unlucky_s - self.blind_s - round_trips_s) / max(self.oracle_s, AT_ONCE_S)
+
+
+class _BlindWait(NamedTuple):
+    from_s: float
+    until_s: float
+    attempts: Sequence[Attempt]
 
 
 # --- the generator ---
@@ -218,13 +222,14 @@ def simulated(run: Run) -> list[list[Attempt]]:
 # --- the oracle ---
 
 
-def results_of(run: Run, attempts: Sequence[Sequence[Attempt]]) -> Iterator[Result]:
-    """Compare the end of each phase with the oracle.
+def results_of(run: Run, attempts: Sequence[Sequence[Attempt]], call_s: float = 0.0) -> Iterator[Result]:
+    """Compare the end of each phase with the oracle, whose executors need `call_s` to get each call.
 
-    No scheduler sees a recovery before it tries. So the oracle gets a recovered executor when a trial is due:
-    after three times as long as the fault has lasted, and a second.
+    No scheduler sees a recovery before it tries, and `MAX_FAILED` leaves only trials at growing intervals. So
+    the oracle gets a recovered executor after three times as long as the fault has lasted, and a second.
     """
     faulty_s = unseen_s = 0.0
+    streaks = Counter[tuple[str, int]]()
     for stage, made in zip(run.stages, attempts, strict=True):
         fault, ended_s = stage.fault, max(each.ended_s for each in made)
         back_s = unseen_s
@@ -233,10 +238,14 @@ def results_of(run: Run, attempts: Sequence[Sequence[Attempt]]) -> Iterator[Resu
             back_s = max(back_s, min(fault.until_s, ended_s) + 3 * faulty_s + 1)
         away = 0.0 if unseen_s else fault.from_s, back_s
         unseen_s = max(0.0, back_s - ended_s)
-        oracle = _PlainQueue(run, stage, away)
-        for number, end_s in enumerate(oracle.ends_of(sorted(made))):
+        ends_s = _PlainQueue(run, stage, away, call_s, is_unlucky=False).ends_of(made)
+        blind = [*_blind(run, stage, made, streaks)]
+        held = {attempt for each in blind for attempt in each.attempts}
+        unlucky_ends_s = _PlainQueue(run, stage, away, call_s, is_unlucky=True).ends_of(made, held)
+        for number, (end_s, unlucky_s) in enumerate(zip(ends_s, unlucky_ends_s, strict=True)):
             ours_s = max(each.ended_s for each in made if each.phase == number)
-            yield Result(ours_s, end_s, _faulty_s(run, stage, made, number), oracle.blind_s(end_s))
+            blind_s = sum(each.until_s - each.from_s for each in blind if each.until_s <= ours_s)
+            yield Result(ours_s, end_s, max(0.0, unlucky_s - end_s), blind_s)
 
 
 def _fault_of(run: Run, stage: Stage, attempt: Attempt) -> str:
@@ -244,17 +253,64 @@ def _fault_of(run: Run, stage: Stage, attempt: Attempt) -> str:
     return stage.fault.kind if is_in_time and attempt.executor in run.faulty else ""
 
 
-def _faulty_s(run: Run, stage: Stage, attempts: Sequence[Attempt], phase: int) -> float:
-    chains_s: dict[int, float] = {}
-    for each in sorted(each for each in attempts if each.phase == phase):
-        earlier = each.item, *stage.phases[phase].items[each.item].parents
-        own_s = each.ended_s - each.began_s if _fault_of(run, stage, each) else 0.0
-        chains_s[each.item] = own_s + max(chains_s.get(other, 0.0) for other in earlier)
-    fault = stage.fault
-    spoiled = Counter(
-        e.executor for e in attempts if e.phase == phase and _fault_of(run, stage, e) == "failing"
-    )
-    return max(*chains_s.values(), min(max(spoiled.values(), default=0), UNAVOIDABLE) * fault.fails_after_s)
+def _needs_of(stage: Stage, attempts: Sequence[Attempt]) -> dict[Attempt, list[tuple[Attempt, float]]]:
+    """Return the attempts in our order, each with those that must end before it, and how long before."""
+    latest: dict[tuple[int, int], Attempt] = {}
+    needs = {}
+    for each in sorted(attempts):
+        parents = stage.phases[each.phase].items[each.item].parents
+        needs[each] = [(latest[each.phase, parent], 0.0) for parent in parents]
+        if earlier := latest.get((each.phase, each.item)):
+            needs[each].append((earlier, RETRY_DELAY_S))
+        latest[each.phase, each.item] = each
+    return needs
+
+
+def _blind(
+    run: Run, stage: Stage, attempts: Sequence[Attempt], streaks: Counter[tuple[str, int]]
+) -> Iterator[_BlindWait]:
+    """Yield the intervals in which calls wait, and no scheduler can know whether they should.
+
+    At least half of the executors are busy. An idle one has failed the call, or `UNAVOIDABLE` calls of the
+    function in a row, and the function has not succeeded anywhere since. If that executor is broken, it must
+    not get the call. If the inputs were invalid, it must. `test_guesses.py` has two such runs.
+
+    `streaks` has the failures in a row by function and executor, and is updated.
+    """
+    needs = _needs_of(stage, attempts)
+    ready_s = {
+        each: max([stage.phases[each.phase].after_s, *(other.ended_s + delay_s for other, delay_s in before)])
+        for each, before in needs.items()
+    }
+    ending = sorted(attempts, key=lambda each: -each.ended_s)
+    shown: set[tuple[str, int]] = set()
+    times = sorted({*ready_s.values(), *(at_s for each in attempts for at_s in each[:2])})
+    for from_s, until_s in itertools.pairwise([*times, times[-1]]):
+        while ending and ending[-1].ended_s <= from_s:
+            ended = ending.pop()
+            phase = stage.phases[ended.phase]
+            key = phase.function, ended.executor
+            has_failed = phase.items[ended.item].is_invalid or _fault_of(run, stage, ended) == "failing"
+            streaks[key] = streaks[key] + 1 if has_failed else 0
+            if not has_failed:
+                shown |= {(phase.function, each) for each in range(run.executors)}
+            shown.discard(key)
+        running = [each for each in ending if each.began_s <= from_s]
+        busy = sum(stage.phases[each.phase].options.get("num_cpus", 1) for each in running)
+        idle = {*range(run.executors)} - {each.executor for each in running}
+        held = []
+        for waiting in (each for each in ending if ready_s[each] <= from_s < each.began_s):
+            phase = stage.phases[waiting.phase]
+            failed_on = {other.executor for other, delay_s in needs[waiting] if delay_s}
+            width = phase.options.get("num_cpus", 1)  # one busy executor may block a node for a wide call
+            if busy + width <= run.executors <= 2 * busy * width and any(
+                streaks[phase.function, each] >= (1 if each in failed_on else UNAVOIDABLE)
+                for each in idle
+                if (phase.function, each) not in shown
+            ):
+                held.append(waiting)
+        if held:
+            yield _BlindWait(from_s, until_s, held)
 
 
 def failed_before_avoided(run: Run, stage: Stage, attempts: Sequence[Attempt]) -> int:
@@ -282,27 +338,26 @@ def failed_before_avoided(run: Run, stage: Stage, attempts: Sequence[Attempt]) -
 class _PlainQueue:
     """The oracle for one stage. The faulty executors take no call in the interval `away`."""
 
-    def __init__(self, run: Run, stage: Stage, away: tuple[float, float]) -> None:
+    def __init__(
+        self, run: Run, stage: Stage, away: tuple[float, float], call_s: float, *, is_unlucky: bool
+    ) -> None:
         self._run = run
         self._stage = stage
         self._away = away
+        self._call_s = call_s
         self._free_at = [0.0] * run.executors
         self._ended: dict[Attempt, float] = {}
-        self._invalid: set[tuple[float, int]] = set()
-        """When each invalid input has failed, and its number of executors."""
-        self._busy: list[tuple[float, float]] = []
-        """The start and the end of each call, once for each executor that it holds."""
+        self._is_unlucky = is_unlucky
+        self._failed_at = [0.0] * run.executors
+        self._tried: set[tuple[str, int]] = set()
+        """The functions of which a valid call has met a fault, each with that executor."""
 
-    def ends_of(self, attempts: list[Attempt]) -> list[float]:
-        """Return when each phase ends. An attempt that a failing executor has spoiled takes no time."""
-        latest: dict[tuple[int, int], Attempt] = {}
-        waiting: dict[Attempt, list[tuple[Attempt, float]]] = {}
-        for each in attempts:
-            parents = self._stage.phases[each.phase].items[each.item].parents
-            waiting[each] = [(latest[each.phase, parent], 0.0) for parent in parents]
-            if earlier := latest.get((each.phase, each.item)):
-                waiting[each].append((earlier, RETRY_DELAY_S))
-            latest[each.phase, each.item] = each
+    def ends_of(self, attempts: Sequence[Attempt], held: Container[Attempt] = ()) -> list[float]:
+        """Return when each phase ends. An attempt that a failing executor has spoiled takes no time.
+
+        Ready attempts pass those that are not ready, except for the `held` ones.
+        """
+        waiting = _needs_of(self._stage, attempts)
         now = 0.0
         while waiting:
             later = [self._away[1]]
@@ -310,6 +365,8 @@ class _PlainQueue:
                 ends = [self._ended.get(other, math.inf) + delay_s for other, delay_s in needs]
                 if (ready_s := max([self._stage.phases[attempt.phase].after_s, *ends])) > now:
                     later.append(ready_s)
+                elif attempt in held and attempt != next(iter(waiting)):
+                    continue
                 elif self._starts(attempt, now):
                     del waiting[attempt]
                 else:
@@ -317,15 +374,6 @@ class _PlainQueue:
             now = min([at for at in (*later, *self._free_at) if at > now], default=now)
         phases = range(len(self._stage.phases))
         return [max(at for each, at in self._ended.items() if each.phase == number) for number in phases]
-
-    def blind_s(self, until_s: float) -> float:
-        """Return `Result.blind_s` for the invalid inputs up to a time."""
-        longest_s = 0.0
-        for at_s, width in (each for each in self._invalid if each[0] <= until_s):
-            half = math.ceil(self._run.executors / 2 / width)  # one busy executor may block a wide call
-            ends_s = sorted((end for start, end in self._busy if start <= at_s + PAUSE_S < end), reverse=True)
-            longest_s = max([longest_s, *(end - at_s for end in ends_s[half - 1 : half])])
-        return longest_s
 
     def _starts(self, attempt: Attempt, now: float) -> bool:
         run, phase = self._run, self._stage.phases[attempt.phase]
@@ -336,11 +384,25 @@ class _PlainQueue:
         nodes = ([each for each in free if each // run.per_node == first // run.per_node] for first in free)
         if (there := next((each for each in nodes if len(each) >= width), None)) is None:
             return False
-        is_spoiled = _fault_of(run, self._stage, attempt) == "failing"
-        end_s = self._ended[attempt] = now + (0.0 if is_spoiled else item.seconds)
+        fault = _fault_of(run, self._stage, attempt)
+        end_s = self._ended[attempt] = now + self._call_s + (0.0 if fault == "failing" else item.seconds)
         for each in there[:width]:
             self._free_at[each] = end_s
-            self._busy.append((now, end_s))
-        if item.is_invalid:
-            self._invalid.add((end_s, width))
+        if fault and self._is_unlucky:
+            self._delay(attempt, fault, there[1:width], now)
         return True
+
+    def _delay(self, attempt: Attempt, fault: str, neighbours: list[int], now: float) -> None:
+        """Let the result of an attempt on a faulty executor come as late as ours: see `Result.unlucky_s`."""
+        seconds = self._call_s + attempt.ended_s - attempt.began_s
+        if fault == "failing":
+            self._failed_at[attempt.executor] = max(now, self._failed_at[attempt.executor]) + seconds
+            self._ended[attempt] = self._failed_at[attempt.executor]
+        else:
+            self._ended[attempt] = now + seconds
+        phase = self._stage.phases[attempt.phase]
+        if (phase.function, attempt.executor) not in self._tried:
+            for each in neighbours:
+                self._free_at[each] = now + seconds
+        if not phase.items[attempt.item].is_invalid:  # a failure is no sample of the run time
+            self._tried.add((phase.function, attempt.executor))

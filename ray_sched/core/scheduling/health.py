@@ -1,16 +1,15 @@
 """Finds the executors and nodes on which a function fails, or is slow, while it runs well on others.
 
-A *streak* is the failed runs of one function on an executor since its last good one. If all executors of a
-node have a streak, they share one. Slow runs are counted separately, by the same rules.
+A *streak* is the failed runs of one function on an executor since its last good one. Slow runs are counted
+separately, by the same rules.
 
-1. An executor with a streak of `FAILURES_IN_A_ROW` is a *suspect*, which the default policy avoids.
-2. If more than half of the executors have a streak, the inputs are the cause, and each bad run clears the
-   counts of the peers. That takes several bad runs for a streak during which many runs were good.
-3. A suspect gets a *trial* of one call when a peer has succeeded, or after `PATIENCE_S`. Each further trial
-   waits `BACKOFF_FACTOR` times as long as the suspicion has lasted. A good run ends the streak.
-4. A suspect waits only for `PATIENCE_S` if no peer runs the function, because no peer will show how it ends.
-5. A suspect is an *outlier* if it fails a trial after `PROOF` good runs in a row of its peers, or fails
-   `MANY_RUNS` trials. Outliers are reported, and rules 2 and 4 do not excuse them.
+1. A streak that reaches the *limit* makes its executor a *suspect*, which the default policy avoids. The
+   executors of a node share one streak if each has one, and together they reach twice the limit.
+2. A suspect gets a *trial* of one call when a peer has succeeded, or after `PATIENCE_S`, and then at growing
+   intervals. If no peer runs the function, it takes all calls after `PATIENCE_S`.
+3. The inputs have caused a streak if a good run ends it, or if more than half of the executors are suspects.
+   For the calls that came before it, the limit is then `FACTOR` times its length, until `PROOF` good runs.
+4. A suspect that fails a trial after `PROOF` good runs is an *outlier*. It is reported, until it succeeds.
 
 These facts are only hints. They are bounded, and a restarted Ingress learns them again.
 """
@@ -22,6 +21,7 @@ import statistics
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from ray_sched import policy
@@ -33,14 +33,14 @@ from ray_sched.core.executors.availability import FAILURES_IN_A_ROW
 from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 
+FACTOR: Final = 3
+"""For rule 3. Also, a slow run is this multiple of the median, and a backoff of the age of its suspicion."""
+MAX_LIMIT: Final = 160
 PATIENCE_S: Final = 1.0
-BACKOFF_FACTOR: Final = 3
 MAX_BACKOFF_S: Final = 30.0
 MANY_RUNS: Final = 32
-"""`MAX_BACKOFF_S` applies once the peers have had this many good runs. So trials fail few of the calls."""
+"""The number of runs for the median. `MAX_BACKOFF_S` applies once the peers have had as many good ones."""
 PROOF: Final = 8
-SLOW_FACTOR: Final = 3
-"""A run is slow if it takes this many times the median of the function's latest `MANY_RUNS`."""
 LEAST_SLOW_S: Final = 0.02
 """A shorter run is never slow: a busy machine delays messages by as much."""
 FORGET_S: Final = 600.0
@@ -60,94 +60,91 @@ class Outlier(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Streak:
+    began_at: float
     length: int = 0
     node: str = ""
     """The node whose executors share the streak, if any."""
-    since: float = 0.0
-    """When the suspicion began."""
-    unheld_at: float = 0.0
-    """When rule 4 last let a call pass. The backoff starts again there."""
-    tried_at: float = 0.0
-    """When the last bad run ended, or the last trial began."""
-    shown: int = 0
-    """The good runs of peers since `tried_at`."""
-    support: int = 0
-    """The good runs of peers during the streak."""
-    proof: int = 0
-    """The good runs in a row of peers, of calls that they got during the suspicion."""
-    rounds: int = 0
-    """The trials that have followed a good run of a peer."""
-    lost_s: float = 0.0
-    """How much longer than usual the last slow run took."""
-    excused_at: float = 0.0
-    """When rule 2 last applied. For a while, bad runs of the calls that waited then do not count."""
-    excused_until: float = 0.0
     is_suspect: bool = False
     is_outlier: bool = False
+    held_since: float = 0.0
+    tried_at: float = 0.0
+    """When its last trial began or ended."""
+    good_runs: int = 0
+    """The good runs of peers since `tried_at`."""
+    was_compared: bool = False
+    """Whether a trial has followed a good run of a peer."""
+    lost_s: float = 0.0
+    """How much longer than usual its last slow run took."""
 
-    def clear(self) -> None:
-        self.length = self.rounds = 0
-        self.is_suspect = self.is_outlier = False
-
-    def blame_inputs(self, now: float, next_result_at: float) -> None:
-        """Apply rule 2, because a peer has had a bad run."""
-        self.support //= 2
-        if not self.support:
-            self.clear()
-            self.excused_at, self.excused_until = now, max(self.excused_until, next_result_at)
+    def on_trial(self, now: float) -> None:
+        self.was_compared |= self.good_runs > 0
+        self.tried_at, self.good_runs = now, 0
 
     def trial_at(self) -> float:
-        backoff_s = BACKOFF_FACTOR * (self.tried_at - max(self.since, self.unheld_at))
-        if not self.shown:
+        backoff_s = FACTOR * (self.tried_at - self.held_since)
+        if not self.good_runs:
             return self.tried_at + max(backoff_s, PATIENCE_S)
-        if not self.rounds:  # the inputs may have changed since the streak began
+        if not self.was_compared:  # the inputs may have changed since the streak began
             return self.tried_at
-        return self.tried_at + min(backoff_s, MAX_BACKOFF_S if self.shown >= MANY_RUNS else math.inf)
+        return self.tried_at + min(backoff_s, MAX_BACKOFF_S if self.good_runs >= MANY_RUNS else math.inf)
 
 
 class _Streaks(dict[Address, _Streak]):
     """The streaks of one function, either of failed or of slow runs."""
 
+    limit = FAILURES_IN_A_ROW
+    limit_until = 0.0
+    """Calls that came later have the limit `FAILURES_IN_A_ROW`."""
+    suspected_at = 0.0
+    proof = 0
+    """The good runs in a row of calls that were sent after `suspected_at`. Trials do not count."""
+
     def suspects(self) -> dict[Address, _Streak]:
         return {address: streak for address, streak in self.items() if streak.is_suspect}
 
     def on_good(self, address: Address, call: Call) -> None:
-        if (ended := self.pop(address, None)) is not None:
-            self.update({key: _Streak() for key, each in self.items() if each is ended})
-        for streak in {*self.values()}:
-            streak.shown += 1
-            streak.support += 1
-            streak.proof += call.changed_at >= streak.since
-            streak.excused_until = 0.0
+        if address in self:
+            self._blame_inputs(self[address])
+        for streak in {*self.suspects().values()}:
+            streak.good_runs += 1
+        self.proof += call.changed_at >= self.suspected_at
+        if self.proof >= PROOF:
+            self.limit = FAILURES_IN_A_ROW
 
-    def on_bad(self, address: Address, call: Call, nodes: dict[str, list[Executor]], now: float) -> None:
-        streak, executors = self.setdefault(address, _Streak()), sum(map(len, nodes.values()))
-        there = [each.address for each in nodes.get(address[0], ())]
-        if 1 < len(there) <= executors / 2 and not streak.node and self._fail_alone(there, executors, call):
-            streak = _Streak(sum(self[each].length for each in there), address[0])
-            self.update(dict.fromkeys(there, streak))
-        if not streak.is_suspect:
-            streak.length += call.came_at >= streak.excused_at or now >= streak.excused_until
-            streak.is_suspect, streak.since = streak.length >= FAILURES_IN_A_ROW, now
-            for each in self.values():
-                each.proof = 0
-        streak.rounds += streak.is_suspect and bool(streak.shown)
-        streak.is_outlier |= streak.is_suspect and (streak.proof >= PROOF or streak.rounds >= MANY_RUNS)
-        streak.tried_at, streak.shown = now, 0
-        if 2 * len(self) > executors:
-            for other in {each for each in self.values() if each is not streak and not each.is_outlier}:
-                other.blame_inputs(now, now + SLOW_FACTOR * (now - call.changed_at))
-        self.keep_to_half(executors)
+    def on_bad(self, address: Address, call: Call, nodes: dict[str, list[Executor]], now: float) -> _Streak:
+        streak = self.setdefault(address, _Streak(now))
+        streak.length += 1
+        if streak.is_suspect:
+            streak.on_trial(now)
+            streak.is_outlier |= self.proof >= PROOF
+            return streak
+        self.proof = 0
+        limit = self.limit if call.came_at <= self.limit_until else FAILURES_IN_A_ROW
+        half, node = sum(map(len, nodes.values())) / 2, [each.address for each in nodes.get(address[0], ())]
+        lengths = [min(self[each].length, limit) for each in node if each in self]
+        if len(lengths) == len(node) <= half and sum(lengths) >= 2 * limit:
+            streak = _Streak(streak.began_at, sum(lengths), address[0])
+            self.update(dict.fromkeys(node, streak))
+        if streak.length >= limit:
+            streak.is_suspect = True
+            streak.held_since = streak.tried_at = self.suspected_at = now
+            self.keep_to(half)
+        return streak
 
-    def _fail_alone(self, node: list[Address], executors: int, call: Call) -> bool:
-        """Return whether a whole node has streaks, while most other executors have no recent one."""
-        others = sum(each.tried_at > call.came_at for key, each in self.items() if key not in node)
-        return all(each in self for each in node) and 2 * others <= executors - len(node)
+    def keep_to(self, most: float) -> None:
+        """End the oldest suspicions while there are too many. Those of outliers are last."""
+        while len(suspects := self.suspects()) > most:
+            self._blame_inputs(min(suspects.values(), key=attrgetter("is_outlier", "held_since")))
 
-    def keep_to_half(self, executors: int) -> None:
-        for streak in sorted(self.suspects().values(), key=lambda each: (each.is_outlier, each.support)):
-            if 2 * len(self.suspects()) > executors:
-                streak.clear()
+    def _blame_inputs(self, ended: _Streak) -> None:
+        """End a streak by rule 3, and the suspicions that the new limit does not support."""
+        limit = FACTOR * ended.length
+        if limit > FAILURES_IN_A_ROW:
+            self.limit = min(max(self.limit, limit), MAX_LIMIT)
+            self.limit_until = max(self.limit_until, ended.began_at)
+        for address, each in [*self.items()]:
+            if each is ended or (each.is_suspect and not each.is_outlier and each.length < limit):
+                del self[address]
 
 
 @dataclass(slots=True)
@@ -164,6 +161,11 @@ class _Function:
         of_peers = [seconds for each, seconds in self.times_s if each != address]
         return statistics.median_low(of_peers or [self.times_s[0][1] if self.times_s else math.inf])
 
+    def fastest(self) -> Address:
+        """Return the executor whose latest run was the shortest."""
+        latest_s = dict(self.times_s)
+        return min(latest_s, key=latest_s.__getitem__)
+
     def suspects(self) -> dict[Address, _Streak]:
         return self.failing.suspects() or self.slow.suspects()  # both together could be more than half
 
@@ -176,34 +178,36 @@ class ExecutorHealth:
         """Called when calls may no longer need to avoid an executor."""
         self._table = executors
         self._data = data
-        self._functions = BoundedDict[str, dict[str, _Function]](MAX_FUNCTIONS)
-        """By name and kind. Short functions without streaks are left out, to save their cost."""
+        self._functions = BoundedDict[tuple[str, str], _Function](MAX_FUNCTIONS)
+        """By kind and name. Short functions without streaks are left out, to save their cost."""
         self._answered_at: dict[Address, float] = {}
 
     # --- what executors report ---
 
     def on_done(self, calls: Sequence[Call], address: Address, now: float) -> None:
         """Note that sent calls with one header have succeeded."""
-        call = calls[0]
-        if now - call.changed_at < LEAST_SLOW_S and call.header.name not in self._functions:
-            return
         if (executor := self._table.executors.get(address)) is None:
+            return
+        call = calls[0]
+        if now - call.changed_at < LEAST_SLOW_S and (executor.kind, call.header.name) not in self._functions:
             return
         function = self._function_of(call, executor, now)
         function.failing.on_good(address, call)
         seconds = self._run_time_s(calls, executor, now)
         usual_s = function.usual_s(address)
-        if seconds is not None and seconds > max(SLOW_FACTOR * usual_s, LEAST_SLOW_S):
-            function.slow.on_bad(address, call, self._table.nodes[executor.kind], now)
-            function.slow[address].lost_s = seconds - usual_s
-        else:
-            function.slow.on_good(address, call)
         if seconds is not None:
             function.times_s.append((address, seconds))
+        if seconds is not None and seconds > max(FACTOR * usual_s, LEAST_SLOW_S):
+            streak = function.slow.on_bad(address, call, self._table.nodes[executor.kind], now)
+            streak.lost_s = seconds - usual_s
+            if fastest := self._table.executors.get(function.fastest()):  # it has the code, too
+                self._table.set_last_executor(call.header.name, fastest)
+        else:
+            function.slow.on_good(address, call)
         self._review(executor.kind, call.header.name, function)
         is_short = max(now - call.changed_at, self._usual_s(call)) < LEAST_SLOW_S
-        if is_short and not function.failing and not function.slow:
-            self._forget(call.header.name, executor.kind)
+        if is_short and not (function.failing or function.slow or function.failing.limit > FAILURES_IN_A_ROW):
+            del self._functions[executor.kind, call.header.name]
 
     def on_failed(self, call: Call, address: Address, now: float) -> None:
         """Note that a sent call has failed, or a whole batch."""
@@ -221,11 +225,9 @@ class ExecutorHealth:
             self.suspected[kind, name] = function
 
     def _function_of(self, call: Call, executor: Executor, now: float) -> _Function:
-        by_kind = self._functions.setdefault(call.header.name, {})
-        if (function := by_kind.get(executor.kind)) is None:
-            function = by_kind[executor.kind] = self.suspected.get(
-                (executor.kind, call.header.name), _Function()
-            )
+        key = executor.kind, call.header.name
+        if (function := self._functions.get(key)) is None:
+            function = self._functions[key] = self.suspected.get(key, _Function())
             if (usual_s := self._usual_s(call)) < LEAST_SLOW_S:  # its earlier runs were not noted
                 function.times_s.append((executor.address, usual_s))
         function.ran_at = now
@@ -233,11 +235,6 @@ class ExecutorHealth:
 
     def _usual_s(self, call: Call) -> float:
         return self._table.work_us(self._data.plans.functions_of(call.header.target)) / 1e6
-
-    def _forget(self, name: str, kind: str) -> None:
-        del self._functions[name][kind]
-        if not self._functions[name]:
-            del self._functions[name]
 
     def _run_time_s(self, calls: Sequence[Call], executor: Executor, now: float) -> float | None:
         """Return the time of each call; None if it depends on what the executor or its node had cached."""
@@ -255,29 +252,28 @@ class ExecutorHealth:
 
     def on_sent(self, name: str, executor: Executor, now: float) -> None:
         """Note that an executor gets a call. For a suspect, that is a trial."""
-        if streak := self._suspicion_of(name, executor):
+        if self.is_suspect(name, executor):
+            streak = self.suspected[executor.kind, name].suspects()[executor.address]
             if not self._is_held(streak, executor, name, now):
-                streak.unheld_at = now
-            streak.rounds += bool(streak.shown)
-            streak.tried_at, streak.shown = now, 0
+                streak.held_since = now
+            streak.on_trial(now)
 
-    def has_streak(self, kind: str, name: str, address: Address) -> bool:
-        function = self._functions.get(name, {}).get(kind)
-        return function is not None and address in function.failing and function.failing[address].length > 0
+    def may_be_broken(self, kind: str, name: str, address: Address) -> bool:
+        """Return whether an executor is a failing suspect, or has just failed while most others have not."""
+        if (function := self._functions.get((kind, name))) is None or address not in function.failing:
+            return False
+        is_rare = 2 * len(function.failing) <= len(self._table.reporting[kind])
+        return is_rare or function.failing[address].is_suspect
 
     def is_suspect(self, name: str, executor: Executor) -> bool:
-        return self._suspicion_of(name, executor) is not None
+        function = self.suspected.get((executor.kind, name))
+        return function is not None and executor.address in function.suspects()
 
     def is_in_doubt(self, name: str, executor: Executor) -> bool:
         """Return whether an executor should get one call at a time: it is a suspect, or has just failed."""
-        function = self._functions[name].get(executor.kind) if name in self._functions else None
-        return function is not None and (
-            executor.address in function.failing or self.is_suspect(name, executor)
-        )
-
-    def _suspicion_of(self, name: str, executor: Executor) -> _Streak | None:
-        function = self.suspected.get((executor.kind, name))
-        return None if function is None else function.suspects().get(executor.address)
+        if (function := self._functions.get((executor.kind, name))) is None:
+            return False
+        return executor.address in function.failing or executor.address in function.suspects()
 
     def suspects(self, kind: str, name: str, now: float) -> Iterator[tuple[Executor, policy.Suspicion]]:
         if (function := self.suspected.get((kind, name))) is None:
@@ -294,11 +290,12 @@ class ExecutorHealth:
                 yield executor, policy.Suspicion(is_failing, 0.0, 0.0, needs_trial=False)
 
     def _is_held(self, streak: _Streak, suspect: Executor, name: str, now: float) -> bool:
-        """Return whether a suspect gets only trials: see rule 4."""
-        if streak.is_outlier or streak.shown or now < streak.since + PATIENCE_S:
+        """Return whether a suspect gets only trials: see rule 2."""
+        function = self.suspected[suspect.kind, name]
+        if streak.is_outlier or streak.good_runs or now < function.failing.suspected_at + PATIENCE_S:
             return True
         names = {other for _, other in self.suspected if self.is_suspect(other, suspect)}
-        sessions, suspects = self._data.sessions.by_address, self.suspected[suspect.kind, name].suspects()
+        sessions, suspects = self._data.sessions.by_address, function.suspects()
         peers = (each.address for each in self._table.reporting[suspect.kind] if each.address not in suspects)
         calls = (call for each in peers if each in sessions for call in sessions[each].calls.values())
         return any(call.header.name in names for call in calls)
@@ -322,5 +319,5 @@ class ExecutorHealth:
                 for address, streak in [*streaks.items()]:
                     if address not in executors or now > max(streak.trial_at(), function.ran_at) + FORGET_S:
                         del streaks[address]
-                streaks.keep_to_half(len(self._table.reporting[kind]))
+                streaks.keep_to(len(self._table.reporting[kind]) / 2)
             self._review(kind, name, function)

@@ -138,7 +138,7 @@ class ReadOnlyQueuedCall(ReadOnlyCall):
     @property
     def fails_by_itself(self) -> bool:
         health, failures = self._preferences.health, self._preferences.failures_of(self._call)
-        return not all(health.has_streak(self._kind, self._call.header.name, each) for each in failures)
+        return not all(health.may_be_broken(self._kind, self._call.header.name, each) for each in failures)
 
     @property
     def suspects(self) -> Mapping[policy.ExecutorView, policy.Suspicion]:

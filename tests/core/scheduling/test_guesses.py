@@ -55,6 +55,14 @@ def test_a_chain_with_a_high_priority_keeps_its_executor_beside_a_backlog():
     assert group.now - began <= 1.2 * 40 * 0.05
 
 
+def test_after_a_slow_run_a_chain_moves_to_an_executor_that_was_faster():
+    warm_up = Stage([Phase([Item(0.1)] * 4)])
+    chain = Phase([Item(0.1), *[Item(0.1, parents=(number,)) for number in range(19)]], "graph")
+    for slow in range(4):
+        run = Run([warm_up, Stage([chain], Fault("slow", from_s=0.0))], faulty=[slow])
+        assert sum(each.executor == slow for each in plain_queue.simulated(run)[1]) <= 1
+
+
 # --- failures ---
 
 
@@ -72,6 +80,18 @@ def test_failing_fast_earns_no_work(count, fails_after_s):
     assert sum(each.executor == 1 for each in attempts) <= 10
 
 
+def test_invalid_inputs_do_not_excuse_the_failures_of_later_calls():
+    invalid = Stage([Phase([Item(AT_ONCE_S, is_invalid=True)] * 200)])
+    later = Stage([Phase([Item(0.2)] * 60, after_s=1)], BROKEN)
+    assert sum(each.executor == 1 for each in plain_queue.simulated(Run([invalid, later]))[1]) <= 10
+
+
+def test_one_invalid_input_on_a_peer_does_not_excuse_a_broken_node():
+    items = [Item(AT_ONCE_S, is_invalid=True)] * 4 + [Item(0.2)] * 196
+    attempts = attempts_of(Phase(items), fault=BROKEN, per_node=2, faulty=[0, 1])
+    assert sum(each.executor < 2 for each in attempts) <= 20
+
+
 def test_no_job_uses_up_its_retries_on_a_broken_executor():
     jobs = Phase([Item(0.5)] * 40, "jobs", options={"retries": 3})
     attempts = attempts_of(jobs, fault=BROKEN, executors=2, per_node=2)
@@ -82,6 +102,13 @@ def test_a_retry_does_not_wait_to_leave_an_executor_that_has_succeeded_since():
     items = [Item(0.01, is_invalid=True), Item(0.01)]
     long, retried = Phase([Item(30)], function="g"), Phase(items, options={"retries": 1}, after_s=1)
     assert end_of(attempts_of(long, retried, executors=2, per_node=2), phase=1) <= 1.1
+
+
+def test_one_failure_does_not_make_a_retry_wait_for_another_node():
+    wide = Phase([Item(30)], function="g", options={"num_cpus": 2})
+    retried = Phase([Item(0.01, is_invalid=True)], options={"retries": 1}, after_s=1)
+    first, second = (each for each in attempts_of(wide, retried, per_node=2) if each.phase == 1)
+    assert second.executor != first.executor and second.ended_s <= 1.1
 
 
 def test_the_backoff_of_a_suspect_does_not_grow_while_it_takes_calls():
@@ -150,24 +177,43 @@ def test_a_chunk_holds_its_size_once():
 
 
 RUNS = 100
-MOST_MISLED = 5
-"""How many of `RUNS` may exceed the limit because invalid inputs have misled the scheduler.
-
-About one does, mostly because a healthy executor is a suspect until a long call of a peer has ended.
-"""
 NIGHTLY = [pytest.param(first, marks=pytest.mark.nightly) for first in range(RUNS, 2000, RUNS)]
+
+
+def check_run(seed):
+    """No phase takes more than 1.3 times the oracle's time, plus the delays that `Result` explains."""
+    run = plain_queue.draw(seed)
+    attempts = plain_queue.simulated(run)
+    for stage, made in zip(run.stages, attempts, strict=True):
+        assert plain_queue.failed_before_avoided(run, stage, made) <= plain_queue.MAX_FAILED, seed
+    for result in plain_queue.results_of(run, attempts):
+        assert result.ratio() <= plain_queue.LIMIT, (seed, result)
 
 
 @pytest.mark.parametrize("first", [0, *NIGHTLY])
 def test_a_phase_takes_little_longer_than_with_a_plain_queue(first):
-    misled = {}
     for seed in range(first, first + RUNS):
-        run = plain_queue.draw(seed)
-        attempts = plain_queue.simulated(run)
-        for stage, made in zip(run.stages, attempts, strict=True):
-            assert plain_queue.failed_before_avoided(run, stage, made) <= plain_queue.MAX_FAILED, seed
-        worst = max(plain_queue.results_of(run, attempts), key=plain_queue.Result.ratio)
-        if worst.ratio() > plain_queue.LIMIT:
-            assert run.has_invalid_inputs(), (seed, worst)
-            misled[seed] = worst
-    assert len(misled) <= MOST_MISLED, misled
+        check_run(seed)
+
+
+@pytest.mark.parametrize("seed", [107, 548, 838, 983, 1083, 1176])
+def test_runs_that_have_misled_the_scheduler(seed):
+    check_run(seed)
+
+
+def test_no_scheduler_can_tell_invalid_inputs_from_a_broken_executor_beside_a_long_call():
+    """The two runs look the same for 10 s. One allows ten calls in that time, and the other needs all 60."""
+
+    def run_of(item, fault, faulty):
+        return Run([Stage([Phase([Item(10)]), Phase([item] * 60)], fault)], 2, 2, faulty)
+
+    invalid = run_of(Item(AT_ONCE_S, is_invalid=True), plain_queue.NO_FAULT, ())
+    [with_invalid] = plain_queue.simulated(invalid)
+    [idle] = {0, 1} - {each.executor for each in with_invalid if each.phase == 0}
+    [with_broken] = plain_queue.simulated(run_of(Item(1), BROKEN, [idle]))
+
+    seen = [each for each in with_broken if each.began_s < 9.9]
+    assert seen == [each for each in with_invalid if each.began_s < 9.9]
+    assert sum(each.executor == idle for each in seen) <= plain_queue.MAX_FAILED
+    _, result = plain_queue.results_of(invalid, [with_invalid])
+    assert result.oracle_s < 0.01 and result.blind_s == pytest.approx(10, abs=0.01)

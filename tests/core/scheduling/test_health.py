@@ -202,8 +202,7 @@ def test_bad_inputs_and_uneven_run_times_make_no_outlier_and_cost_little(inputs,
         lambda tid: not times_s[int(group.nodes[tid].open[0].id)],
     )
     assert len(group.answers) == 900 and not group.reported
-    limit = 1.15 if (inputs, per_node) == ("most are bad", 2) else 1.05  # a node often looks broken then
-    assert group.now - began <= limit * group.busy_s["f"] / 4 + max(filter(None, times_s))
+    assert group.now - began <= 1.05 * group.busy_s["f"] / 4 + max(filter(None, times_s))
 
 
 def test_status_metrics_and_one_line_of_the_log_name_an_outlier(caplog):
