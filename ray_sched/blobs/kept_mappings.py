@@ -81,8 +81,9 @@ def _drop_changes(mapping: mmap.mmap, address: int) -> bool:
     first, count = address // mmap.PAGESIZE, -(-len(mapping) // mmap.PAGESIZE)
     pagemap = os.open("/proc/self/pagemap", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        middle = os.pread(pagemap, _ENTRY_BYTES, (first + count // 2) * _ENTRY_BYTES)
-        if not middle or middle[-1] not in _OF_FILE:  # the reader has read little, or changed much
+        # The second half of a former spare file may be unused.
+        sample = os.pread(pagemap, _ENTRY_BYTES, (first + count // 3) * _ENTRY_BYTES)
+        if not sample or sample[-1] not in _OF_FILE:  # the reader has read little, or changed much
             return False
         entries = os.pread(pagemap, count * _ENTRY_BYTES, first * _ENTRY_BYTES)
     finally:

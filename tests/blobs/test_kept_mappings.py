@@ -5,8 +5,10 @@ from __future__ import annotations
 import mmap
 import os
 import random
+import tempfile
 import weakref
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -23,8 +25,13 @@ ITEMS = MIN_BYTES // 8
 
 @pytest.fixture(autouse=True)
 def as_executor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Keep mappings, in a folder without the spare files of other tests."""
     monkeypatch.setattr(kept_mappings, "is_on", True)
-    yield
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        monkeypatch.setattr(shared_files, "shared_folder", lambda: Path(folder))
+        shared_files.folder.cache_clear()
+        yield
+    shared_files.folder.cache_clear()
     kept_mappings.clear()
 
 
@@ -62,8 +69,14 @@ def test_any_view_keeps_its_mapping_and_its_file(view_of: Any) -> None:
     assert not np.any(view)
 
 
+def test_the_mapping_of_a_former_spare_file_is_kept_although_half_of_it_is_unused() -> None:
+    shared_files.remove(write_file(np.ones(4 * ITEMS)))
+    name = write_file(np.zeros(2 * ITEMS))
+    assert shared_files.size(name) > 4 * MIN_BYTES and read_all(name)() is not None
+    shared_files.remove(name)
+
+
 def test_an_unused_mapping_does_not_lock_its_file() -> None:
-    shared_files.free_spare()
     name = write_file(np.zeros(ITEMS))
     path = shared_files.content_of(name).path
     mapping = read_all(name)
