@@ -240,7 +240,8 @@ def results_of(run: Run, attempts: Sequence[Sequence[Attempt]], call_s: float = 
         unseen_s = max(0.0, back_s - ended_s)
         ends_s = _PlainQueue(run, stage, away, call_s, is_unlucky=False).ends_of(made)
         blind = [*_blind(run, stage, made, streaks)]
-        held = {attempt for each in blind for attempt in each.attempts}
+        calls = {(attempt.phase, attempt.item) for each in blind for attempt in each.attempts}
+        held = {attempt for attempt in made if (attempt.phase, attempt.item) in calls}
         unlucky_ends_s = _PlainQueue(run, stage, away, call_s, is_unlucky=True).ends_of(made, held)
         for number, (end_s, unlucky_s) in enumerate(zip(ends_s, unlucky_ends_s, strict=True)):
             ours_s = max(each.ended_s for each in made if each.phase == number)
