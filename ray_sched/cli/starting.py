@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any, BinaryIO, Final
 
 import click
@@ -20,7 +21,6 @@ from ray_sched.cli.stopping import drain_lines
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free, is_own_address
-from ray_sched.cluster.launch.processes import machine, start_time
 from ray_sched.cluster.launch.supervisor import (
     DETACH,
     FORWARDED,
@@ -107,16 +107,8 @@ def signals_interrupt() -> Iterator[None]:
 
 
 def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
-    pid = os.getpid()
-    entry = running_groups.RunningGroup(
-        config.host,
-        config.group_name,
-        config.ray_address,
-        pid,
-        start_time(pid),
-        machine=machine(),
-        drain_s=config.stop_timeout_s,
-    )
+    entry = running_groups.RunningGroup.of_this_process(config, config.stop_timeout_s)
+    entry = replace(entry, ray_address=config.ray_address)
     try:
         ray_cluster.connect(config.ray_address)
         running_groups.claim(entry)

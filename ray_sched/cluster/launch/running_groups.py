@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from ray_sched.cluster.launch import processes
+from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, ConfigError, NotRunningError
 from ray_sched.journal.runtime_folder import runtime_folder
 
@@ -48,6 +49,13 @@ class RunningGroup:
     """The machine that has started the group."""
     needs_token: bool = False
     """Whether its Ray cluster is known to require Ray's token."""
+
+    @classmethod
+    def of_this_process(cls, config: Config, drain_s: float, folder: str = "") -> RunningGroup:
+        """Return the entry of a group that this process is about to start."""
+        pid = os.getpid()
+        started = processes.start_time(pid)
+        return cls(config.host, config.group_name, "", pid, started, folder, processes.machine(), drain_s)
 
     @property
     def alive(self) -> bool:

@@ -167,20 +167,10 @@ def _longest(group: Group) -> list[tuple[str, str, float]]:
 
 
 def _supervise(config: Config, drain_s: float, on_event: OnEvent, calls_first_s: float) -> int:
-    pid = os.getpid()
     folder = "" if config.ray_address else tempfile.mkdtemp(prefix="ray_sched-", dir="/tmp")
     if folder:
         keep_from_ageing(Path(folder))
-    entry = running_groups.RunningGroup(
-        config.host,
-        config.group_name,
-        "",
-        pid,
-        processes.start_time(pid),
-        folder,
-        processes.machine(),
-        drain_s,
-    )
+    entry = running_groups.RunningGroup.of_this_process(config, drain_s, folder)
     os.environ[processes.MARK] = entry.mark
     processes.adopt_orphans()
     signals = _Signals(entry)
