@@ -8,15 +8,14 @@ blocks of an encrypted volume read as random bytes.
 from __future__ import annotations
 
 import os
-import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from ray_sched.cli.node.systemd import as_root
+from ray_sched.cli.node.systemd import run_as_root
 from ray_sched.errors import ConfigError, RaySchedError
 
 STORE_TAG: Final = "ray-sched-store"
@@ -37,7 +36,7 @@ class VolumeError(RaySchedError):
 
 
 def mount_store(cluster: dict[str, Any], folder: Path, size_gb: int) -> None:
-    """Mount the volume of the cluster that a cluster file describes. Raises VolumeError and ConfigError."""
+    """Mount the volume of the cluster that a cluster file describes. Raises RaySchedError."""
     if cluster["provider"].get("type") != "aws":
         raise ConfigError("a volume requires a cluster file with the provider aws")
     try:
@@ -140,7 +139,7 @@ class StoreVolume:
 
 def ensure_file_system(device: Path, *, may_format: bool) -> None:
     """Format a device that has no signature, if that is allowed. Raises VolumeError if it is not."""
-    probe = _run_as_root(["blkid", "--probe", str(device)], allowed=(0, _NO_SIGNATURE))
+    probe = run_as_root("blkid", "--probe", str(device), allowed=(0, _NO_SIGNATURE))
     if probe.returncode == 0:
         return
     if probe.stderr:  # it has the same exit code for a device that it cannot read
@@ -150,25 +149,25 @@ def ensure_file_system(device: Path, *, may_format: bool) -> None:
             f"{device} has no file system, but may contain data, so it was not formatted; repair it with "
             f"e2fsck, or remove the volume's tag {STORE_TAG} to start with an empty store"
         )
-    _run_as_root(["mkfs.ext4", "-q", str(device)])
+    run_as_root("mkfs.ext4", "-q", str(device))
 
 
 def mount(device: Path, folder: Path) -> None:
-    """Mount a device for this user, now and at each boot. Raises VolumeError.
+    """Mount a device for this user, now and at each boot. Raises RaySchedError.
 
     The folder below the mount belongs to root, so that no empty store can begin there.
     """
     if not os.path.ismount(folder):
-        _run_as_root(["mkdir", "-p", str(folder)])
+        run_as_root("mkdir", "-p", str(folder))
         if any(folder.iterdir()):
             raise VolumeError(f"{folder} contains files that the mount would hide; move them elsewhere")
-        _run_as_root(["mount", str(device), str(folder)])
+        run_as_root("mount", str(device), str(folder))
     if folder.stat().st_dev != device.stat().st_rdev:
         raise VolumeError(f"a device other than {device} is mounted at {folder}")
-    _run_as_root(["chown", f"{os.getuid()}:{os.getgid()}", str(folder)])
+    run_as_root("chown", f"{os.getuid()}:{os.getgid()}", str(folder))
     entry = f"{device} {folder} auto defaults,nofail 0 2"
     if entry not in _FSTAB.read_text().splitlines():
-        _run_as_root(["tee", "--append", str(_FSTAB)], stdin=f"\n{entry}\n")
+        run_as_root("tee", "--append", str(_FSTAB), stdin=f"\n{entry}\n")
 
 
 def device_names(volume_id: str) -> list[Path]:
@@ -202,12 +201,3 @@ def _holders(volume: dict[str, Any]) -> list[str]:
 
 def _filters(wanted: dict[str, list[str]]) -> list[dict[str, Any]]:
     return [{"Name": name, "Values": values} for name, values in wanted.items()]
-
-
-def _run_as_root(
-    command: Sequence[str], allowed: Sequence[int] = (0,), stdin: str = ""
-) -> subprocess.CompletedProcess[str]:
-    done = subprocess.run(as_root(*command), input=stdin, capture_output=True, text=True, check=False)
-    if done.returncode not in allowed:
-        raise VolumeError(f"`{' '.join(command)}` failed: {done.stderr.strip()}")
-    return done

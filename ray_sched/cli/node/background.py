@@ -42,7 +42,7 @@ def start(node: NodeDefinition) -> None:
     tail = MessageTail()
     try:
         systemd.install(systemd.unit(command, config))
-    except systemd.SystemdError as error:
+    except RaySchedError as error:
         if systemd.is_in_use():
             raise
         _start_unsupervised(command, tail, node.ray.is_head)

@@ -30,10 +30,6 @@ _OF_EVERY_SERVICE: Final = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", 
 """The variables of a login for which systemd has defaults, besides `LC_*`: see systemd.exec(5)."""
 
 
-class SystemdError(RaySchedError):
-    """systemd does not run here, or this user may not use it."""
-
-
 def unit(command: Sequence[str], config: Config) -> str:
     """Return the unit that runs a command as this user, in the current folder."""
     store = _quoted(os.path.dirname(config.kvs.path)) if config.kvs.path else ""
@@ -69,14 +65,14 @@ WantedBy=multi-user.target
 
 
 def install(text: str) -> None:
-    """Write the unit, and let it start at boot. Raises SystemdError."""
+    """Write the unit, and let it start at boot. Raises RaySchedError without systemd or sudo."""
     if not _BOOTED.is_dir():
-        raise SystemdError("systemd is not running on this machine")
-    _run_as_root("tee", str(_UNIT_FILE), stdin=text)
-    _run_as_root("systemctl", "enable", SERVICE)  # this reloads all units
+        raise RaySchedError("systemd is not running on this machine")
+    run_as_root("tee", str(_UNIT_FILE), stdin=text)
+    run_as_root("systemctl", "enable", SERVICE)  # this reloads all units
     if _NEEDRESTART_FILE.parent.is_dir() and not _NEEDRESTART_FILE.exists():
-        with contextlib.suppress(SystemdError):  # sudo may allow only the commands above
-            _run_as_root("tee", str(_NEEDRESTART_FILE), stdin=_NEEDRESTART)
+        with contextlib.suppress(RaySchedError):  # sudo may allow only the commands above
+            run_as_root("tee", str(_NEEDRESTART_FILE), stdin=_NEEDRESTART)
     # Otherwise logind removes the user's shared memory, with its large values, at each logout.
     linger = ["loginctl", "enable-linger", pwd.getpwuid(os.getuid()).pw_name]
     subprocess.run(as_root(*linger), capture_output=True, check=False)  # without logind, nothing is removed
@@ -103,7 +99,7 @@ def is_active() -> bool:
 
 def unit_variables() -> dict[str, str]:
     """Return what `Environment=` and `EnvironmentFile=` set for the service, as after `systemctl edit`."""
-    with contextlib.suppress(SystemdError, ValueError):
+    with contextlib.suppress(RaySchedError, ValueError):
         words = shlex.split(_property("Environment"))
         for line in _property("EnvironmentFiles").splitlines():
             with contextlib.suppress(OSError, ValueError):  # it may be optional, or only for root
@@ -140,17 +136,20 @@ def _property(name: str) -> str:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode == 0:
         return done.stdout.strip()
-    return _run_as_root(*command).strip()  # without D-Bus, only root can ask
+    return run_as_root(*command).stdout.strip()  # without D-Bus, only root can ask
 
 
-def _run_as_root(*command: str, stdin: str = "") -> str:
+def run_as_root(
+    *command: str, stdin: str = "", allowed: Sequence[int] = (0,)
+) -> subprocess.CompletedProcess[str]:
+    """Run a command as root. Raises RaySchedError unless its exit code is `allowed`."""
     try:
         done = subprocess.run(as_root(*command), input=stdin, capture_output=True, text=True, check=False)
     except OSError as error:
-        raise SystemdError(f"cannot run {error.filename}: {error.strerror}") from None
-    if done.returncode:
-        raise SystemdError(f"`{' '.join(as_root(*command))}` failed: {done.stderr.strip()}")
-    return done.stdout
+        raise RaySchedError(f"cannot run {error.filename}: {error.strerror}") from None
+    if done.returncode not in allowed:
+        raise RaySchedError(f"`{' '.join(as_root(*command))}` failed: {done.stderr.strip()}")
+    return done
 
 
 def _quoted(word: str) -> str:
