@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-import random
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -36,14 +34,3 @@ def actor_trace(
         tuple(current),
         max(oldest) + offset if oldest else None,
     )
-
-
-class RequestIds:
-    """Makes unique ids for requests. Thread-safe."""
-
-    def __init__(self) -> None:
-        self._prefix = f"r{random.SystemRandom().getrandbits(32):08x}"
-        self._numbers = itertools.count(1)
-
-    def next(self) -> str:
-        return f"{self._prefix}-{next(self._numbers)}"

@@ -5,6 +5,7 @@ All classes are for the loop's thread. The actors' answers come back through its
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 from collections import Counter
@@ -13,7 +14,6 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from ray_sched.cluster.actor_client import ActorClient, Worker, unwrap_error
-from ray_sched.cluster.call_trace import RequestIds
 from ray_sched.cluster.messages import Event
 from ray_sched.core.stats.history import Ring, serving
 from ray_sched.errors import NoResourcesError
@@ -87,7 +87,8 @@ class RequestForwarding:
         self._by_port = {port: _PortRequests(port) for port in ports.REQUEST_PORTS}
         self._history = history
         self._on_registered = on_registered
-        self._ids = RequestIds()
+        prefix = f"r{random.SystemRandom().getrandbits(32):08x}"
+        self._ids = (f"{prefix}-{number}" for number in itertools.count(1))
         self._waiting: dict[str, Forwarded] = {}
         """The requests without a reply, by id."""
         self.took = Histogram("forwarded")
@@ -105,7 +106,7 @@ class RequestForwarding:
             raise NoResourcesError(
                 f"the scheduler has {pending.unanswered} pending requests of this type: try again"
             )
-        request = Forwarded(peer, now + self._timeout_s, self._ids.next())
+        request = Forwarded(peer, now + self._timeout_s, next(self._ids))
         self._note(request.id, now, "a request arrived on port {}, and was forwarded to the Scheduler", port)
         self._counts["forwarded"] += 1
         self._waiting[request.id] = request
