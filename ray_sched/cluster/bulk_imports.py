@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import importlib
 from collections.abc import Iterator
 
 
@@ -24,8 +23,3 @@ def without_collections() -> Iterator[None]:
         gc.freeze()
         gc.unfreeze()
         gc.enable()
-
-
-def import_ray() -> None:
-    with without_collections():
-        importlib.import_module("ray")

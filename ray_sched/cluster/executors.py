@@ -571,9 +571,8 @@ class Executors:
             )
         if own:
             is_waiting = all(each.address is None and now - each.since >= SLOW_S for each in own)
-            lacks_capacity = is_waiting and ray_nodes.may_be_full(
-                state.settings, not self._config.ray_address
-            )
+            needs = ray_nodes.needs_of(state.settings, not self._config.ray_address)
+            lacks_capacity = is_waiting and bool(needs)  # others can take only what it has to reserve
         else:
             lacks_capacity = len(placed) >= self._most and not any(each.is_leaving for each in placed)
         error = f"no executor can start: {state.to_add}" if state.to_add else state.error

@@ -92,11 +92,6 @@ def needs_of(kind: KindConfig, is_own_cluster: bool) -> dict[str, float]:
     return {name: amount for name, amount in wanted.items() if amount}
 
 
-def may_be_full(kind: KindConfig, is_own_cluster: bool) -> bool:
-    """Return whether an executor needs anything that others can have taken."""
-    return bool(needs_of(kind, is_own_cluster))
-
-
 def suitable_nodes(kind: KindConfig, is_own_cluster: bool) -> dict[str, dict[str, float]]:
     """Return the nodes that have a kind's labels and are large enough for it: their resources, by id."""
     needs = needs_of(kind, is_own_cluster)

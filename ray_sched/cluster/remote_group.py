@@ -24,40 +24,37 @@ class RemoteGroup:
 
     @property
     def name(self) -> str:
-        return str(self._report("name"))
+        return str(self.report("name"))
 
     def status(self) -> dict[str, dict[str, Any]]:
         """Return each actor's status by role. The address of the web page comes without its token."""
-        found: dict[str, dict[str, Any]] = self._report("status")
+        found: dict[str, dict[str, Any]] = self.report("status")
         return found
 
     def why(self, name: str) -> dict[str, Any]:
-        found = self._report("why", name)
+        found = self.report("why", name)
         return {role: each if "error" in each else ActorTrace(**each) for role, each in found.items()}
 
     def timeline(self, first: int) -> dict[str, Any]:
-        found: dict[str, Any] = self._report("timeline", first)
+        found: dict[str, Any] = self.report("timeline", first)
         return found
 
     def prints(self, call_id: str) -> list[str]:
-        found: list[str] = self._report("prints", call_id)
+        found: list[str] = self.report("prints", call_id)
         return found
 
     def logs(
         self, offsets: Mapping[str, Offsets], last: int | None
     ) -> tuple[list[str], dict[str, Offsets], list[str]]:
-        lines, ends, silent = self._report("logs", offsets, last)
+        lines, ends, silent = self.report("logs", offsets, last)
         return lines, ends, silent
 
     def app_logs(
         self, app: str, offsets: Mapping[str, Offsets], last: int | None
     ) -> tuple[list[str], dict[str, Offsets], list[str]]:
-        lines, ends, silent = self._report("app_logs", app, offsets, last)
+        lines, ends, silent = self.report("app_logs", app, offsets, last)
         return lines, ends, silent
 
-    def ask_ingress(self, method: str, *args: Any) -> Any:
-        """Return the result of one of `reports.OF_INGRESS`, as JSON has it."""
-        return self._report(method, *args)
-
-    def _report(self, name: str, *args: Any) -> Any:
+    def report(self, name: str, *args: Any) -> Any:
+        """Return a report as JSON has it. The names include those of `stats_reporter.OF_INGRESS`."""
         return read_report(self._connection.request, self._timeout_s, name, *args)

@@ -59,7 +59,7 @@ class GroupView:
 
     def unserved_kinds(self) -> dict[str, float]:
         """Return what `IngressActor.unserved_kinds` does. Raises NotRunningError."""
-        ask = self._ask_ingress if self._primary is None else self._primary().ask_ingress
+        ask = self._ask_ingress if self._primary is None else self._primary().report
         found: dict[str, float] = ask("unserved_kinds")
         return found
 
@@ -78,7 +78,7 @@ class GroupView:
         found: CallReport | None = self._ask_ingress("one_call", name)
         if found is not None or self._primary is None:
             return found
-        if (fields := self._primary().ask_ingress("one_call", name)) is None:
+        if (fields := self._primary().report("one_call", name)) is None:
             return None
         report, progress = CallReport(*fields), fields[CallReport._fields.index("progress")]
         return report._replace(progress=progress and Progress(**progress))

@@ -19,7 +19,6 @@ def test_a_backlog_leaves_capacity_for_the_first_executor_of_an_app(monkeypatch)
 
     monkeypatch.setattr(executors, "_start", start)
     monkeypatch.setattr("ray_sched.cluster.ray_nodes.to_add", lambda *_: "")
-    monkeypatch.setattr("ray_sched.cluster.ray_nodes.may_be_full", lambda *_: False)
     executors.run_releases({"shop@1": WantedRelease("cpu", 1, None, 600.0)})
     executors.need(Demand(calls={"cpu": 4}))
     for now in 1.0, 2.0:

@@ -33,7 +33,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
 from ray_sched.cluster import names, ray_environment
-from ray_sched.cluster.bulk_imports import import_ray
+from ray_sched.cluster.bulk_imports import without_collections
 from ray_sched.cluster.launch import processes, ray_cluster, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
 from ray_sched.config import Config
@@ -294,7 +294,8 @@ def _start_ray(
         ray_cluster.connect(address)
         undo.callback(ray_cluster.disconnect)
     else:
-        import_ray()
+        with without_collections():
+            importlib.import_module("ray")
         # `clean_up` ends these processes: `disconnect` would wait for them to obey SIGTERM.
         with processes.sigterm_blocked(), _importing_actors():
             try:
