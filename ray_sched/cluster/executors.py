@@ -205,7 +205,11 @@ class Executors:
 
     def _look(self, now: float) -> None:
         """Find the executors that others have started, and those from before a restart."""
-        named = {names.actor_name(group, role): (group, role) for role, group in names.executors().items()}
+        named = {
+            names.actor_name(group, role): (group, role)
+            for group, roles in names.roles_by_group().items()
+            for role in filter(names.is_executor, roles)
+        }
         self._withdrawn &= named.keys()
         for name in [name for name in self._watched if name not in named]:
             self._forget(name)

@@ -63,11 +63,6 @@ def roles_by_group() -> dict[str, list[str]]:
     return found
 
 
-def executors() -> dict[str, str]:
-    """Return the group of each executor in the Ray cluster, by role; nothing without a connection."""
-    return {role: group for group, roles in roles_by_group().items() for role in roles if is_executor(role)}
-
-
 def find(group: str, role: str) -> Any:
     """Return Ray's handle of a running actor. Raises NotRunningError, NoLocalModeError."""
     from ray_sched.cluster import actor_runtime
