@@ -30,7 +30,7 @@ from ray_sched.cli.node.commands import node
 from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.config import Config
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import ExecutionError, RaySchedError
 from ray_sched.sim.scenario_options import SimulationCommand, cases, each_policy, scenario_options
 from ray_sched.wire.ports import LAYOUTS
 
@@ -70,7 +70,8 @@ class _Commands(click.Group):
             from ray_sched.cluster.launch.supervisor import exit_code
 
             message = str(error)
-            if type(error).__module__ != RaySchedError.__module__:  # made for a function's own exception
+            # The class of a function's own exception keeps its module.
+            if isinstance(error, ExecutionError) and type(error).__module__ != ExecutionError.__module__:
                 message = f"the function raised {type(error).__name__}: {message}"
             _fail(message, exit_code(error))
         except KeyboardInterrupt:

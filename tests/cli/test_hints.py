@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 from click.testing import CliRunner
 
 import ray_sched
 from ray_sched.cli.main import main
+from ray_sched.errors import ExecutionError
+from ray_sched.kvs.store import StoreFullError
 
 task = ray_sched.function(lambda: 1)
 
@@ -30,3 +34,20 @@ def test_an_attribute(owner, name: str, ours: str) -> None:
 def test_a_command() -> None:
     ended = CliRunner().invoke(main, ["start", "--head"])
     assert ended.exit_code == 2 and "Use `ray-sched up`" in ended.output
+
+
+class OutOfStockError(ExecutionError):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("error", "printed"),
+    [
+        (StoreFullError("full"), "full"),
+        (OutOfStockError("none left"), "the function raised OutOfStockError: none left"),
+    ],
+)
+def test_only_the_error_of_a_function_is_blamed_on_it(monkeypatch, error: Exception, printed: str) -> None:
+    monkeypatch.setattr(ray_sched, "connect", mock.Mock(side_effect=error))
+    ended = CliRunner().invoke(main, ["call", "f", "--host", "127.0.0.1"])
+    assert (ended.exit_code, ended.output) == (1, f"ray-sched: {printed}\n")
