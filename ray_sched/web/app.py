@@ -178,7 +178,7 @@ class _Pages:
         return _state_response(await self._state(request.path_params["id"]))
 
     async def _state(self, call_id: str) -> dict[str, Any]:
-        """Return the state of a call. Raises ProblemError if it is unknown, and NotRunningError."""
+        """Return the state of a call. Raises ProblemError if it is unknown, and RaySchedError."""
         call = await asyncio.to_thread(self._view.one_call, call_id)
         if call is None:  # it has left the table long ago, or before a restart
             value = await self._calls.result(call_id)

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from starlette.responses import Response
 from starlette.types import Receive
@@ -56,7 +56,6 @@ _WATCH_AFTER_S: Final = 0.02
 _CANCEL_AGAIN_S: Final = 0.5
 """The interval between repeated cancels. A running call may be requeued or retried."""
 
-T = TypeVar("T")
 Call = cb.FunctionCall | cb.DagCall
 
 
@@ -186,7 +185,7 @@ class HttpCalls:
                 if future.large is None:
                     value = parse(cb.Value, future.raw(0))
                 else:
-                    value = await _in_thread(self._value_of, future)
+                    value = await asyncio.to_thread(self._value_of, future)
                 response = response_of(value, future.what)
                 if not value.HasField("items"):
                     return response
@@ -216,12 +215,12 @@ class HttpCalls:
             await asyncio.wait_for(wait(), timeout_s)
         except asyncio.TimeoutError:
             raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
-        return response_of(await _in_thread(self._value_of, future), future.what)
+        return response_of(await asyncio.to_thread(self._value_of, future), future.what)
 
     async def start(
         self, call: Call, bodies: Bodies = (), options: Options = DEFAULTS, traceparent: str = ""
     ) -> str:
-        """Make a job, and return its id when it is on disk. Raises ProblemError, RaySchedError."""
+        """Make a job, and return its id when it is on disk. Raises RaySchedError."""
         future = await self._send(call, bodies, options.of_job, traceparent, wants_result=False)
         await is_set(end_of(future), None)
         future.keyed = None  # this cycle would keep the arguments in memory
@@ -230,7 +229,7 @@ class HttpCalls:
     async def find(self, name: str) -> Future[Any] | None:
         """Return the future of any program's call; None if the call has ended and its result is not retained.
 
-        Raises ProblemError.
+        Raises RaySchedError.
         """
 
         def find() -> Future[Any] | None:
@@ -238,10 +237,10 @@ class HttpCalls:
                 return self._router.holder_of(name, _REQUEST_S).futures.find(name, _REQUEST_S)
             return None
 
-        return await _in_thread(find)
+        return await asyncio.to_thread(find)
 
     async def result(self, name: str) -> cb.Value | None:
-        """Return the result of a call that has ended, if it is still there. Raises ProblemError."""
+        """Return the result of a call that has ended, if it is still there. Raises RaySchedError."""
 
         def read(future: Future[Any]) -> cb.Value | None:
             with suppress(KeyMissingError, BadMessageError):
@@ -252,30 +251,34 @@ class HttpCalls:
             return None
 
         future = await self.find(name)
-        return await _in_thread(read, future) if future and await is_set(end_of(future), _REQUEST_S) else None
+        return (
+            await asyncio.to_thread(read, future)
+            if future and await is_set(end_of(future), _REQUEST_S)
+            else None
+        )
 
     async def stored(self, key: str) -> cb.Value | None:
-        """Return the result that a Cloudburst executor has stored. Raises ProblemError."""
-        lattice = await _in_thread(self.kvs.get, key)
+        """Return the result that a Cloudburst executor has stored. Raises RaySchedError."""
+        lattice = await asyncio.to_thread(self.kvs.get, key)
         try:
             return None if lattice is None else parse(cb.Value, payload_of(lattice))
         except BadMessageError:  # a set
             return cb.Value()
 
     async def cancel(self, call_id: str, force: bool) -> bool:
-        """Cancel a call, with `force` also one that runs. Return whether it waited. Raises ProblemError."""
-        holder = await _in_thread(self._router.holder_of, call_id, _REQUEST_S)
-        return await _in_thread(holder.futures.cancel, call_id, force, _REQUEST_S)
+        """Cancel a call, with `force` also one that runs. Return whether it waited. Raises RaySchedError."""
+        holder = await asyncio.to_thread(self._router.holder_of, call_id, _REQUEST_S)
+        return await asyncio.to_thread(holder.futures.cancel, call_id, force, _REQUEST_S)
 
     async def delete_dag(self, name: str) -> None:
-        """Delete a DAG. Raises ProblemError."""
+        """Delete a DAG. Raises RaySchedError."""
 
         def delete() -> None:
             what, parts = f"delete DAG {name!r}", [name.encode(), WANTS_REASON]
             response_in(self._connection.request(ports.DAG_DELETE, parts, what, _REQUEST_S), what)
             self._router.on_catalog_changed()
 
-        await _in_thread(delete)
+        await asyncio.to_thread(delete)
 
     def close(self) -> None:
         self._router.close()
@@ -297,7 +300,7 @@ class HttpCalls:
         if token is not None and options.key is not None:
             options = replace(options, key=token.own_key(options.key))
         if self._router.would_wait(call.name, options):
-            await _in_thread(self._router.primary)
+            await asyncio.to_thread(self._router.primary)
         send = partial(
             self._router.maker(call.name, options).send, call, _REQUEST_S, options=options, items=items,
             wants_result=wants_result, owner="" if token is None else token.id, bodies=bodies,
@@ -349,13 +352,6 @@ class _Watch:
             if problem := await self._apps.problem_of(self._function):
                 self._problem = problem
                 self._cancel()
-
-
-async def _in_thread(function: Callable[..., T], *args: Any) -> T:
-    try:
-        return await asyncio.to_thread(function, *args)
-    except RaySchedError as error:
-        raise problem_of(error) from None
 
 
 def end_of(future: Future[Any]) -> asyncio.Event:
