@@ -7,7 +7,6 @@ import concurrent.futures
 import json
 import math
 import re
-import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import asdict, fields
@@ -52,7 +51,7 @@ from ray_sched.wire import jobs_pb2
 
 _STATIC: Final = Path(__file__).parent / "static"
 _PERIOD_S: Final = 1.0
-"""Time between two reports to the page."""
+"""Time between two reads of a call's state, for its events."""
 _LIMIT: Final = 1000
 """The most calls in one answer, and the most functions in the OpenAPI document."""
 
@@ -147,10 +146,8 @@ class _Pages:
         self._max_bytes = config.scheduler.max_message_bytes
         self._address = f"http://{config.web_url_host}:{config.web.port}"
         self._signatures = Signatures(calls.kvs)
-        self._live = Live(view, self._signatures.of)
-        self._report = b""
-        self._reported_at = 0.0
-        self._lock = asyncio.Lock()
+        live = Live(view, self._signatures.of)
+        self._report = SharedAnswer(lambda: json.dumps(live.report()).encode())
         self._health = Health(view, calls)
 
     # --- for programs ---
@@ -303,11 +300,7 @@ class _Pages:
 
     async def live(self, request: Request) -> Response:
         """Return the overview. All open pages share one report each second."""
-        async with self._lock:
-            if time.monotonic() - self._reported_at > 0.9 * _PERIOD_S:
-                self._report = json.dumps(await asyncio.to_thread(self._live.report)).encode()
-                self._reported_at = time.monotonic()
-            return Response(self._report, media_type="application/json")
+        return Response(await self._report.get(), media_type="application/json")
 
     async def recent_calls(self, request: Request) -> Response:
         query = request.query_params
