@@ -46,35 +46,25 @@ WORKING: Final = b"\xff" * 8
 RETRY_AFTER_MS: Final = 200
 """How long clients wait before they repeat a call that was refused because the queue was full."""
 
+ERRORS: Final[dict[cb.CloudburstError, type[errors.RefusedError]]] = {
+    cb.FUNC_NOT_FOUND: errors.FunctionNotFoundError,
+    cb.NOT_PINNED: errors.NotPinnedError,
+    cb.EXECUTION_ERROR: errors.ExecutionError,
+    cb.NO_SUCH_DAG: errors.NoSuchDagError,
+    cb.NO_RESOURCES: errors.NoResourcesError,
+    cb.DAG_ALREADY_EXISTS: errors.DagExistsError,
+    cb.NO_SUCH_LIMIT: errors.NoSuchLimitError,
+    cb.UNKNOWN_INPUT: errors.UnknownInputError,
+}
+"""The exception that clients raise for a code."""
 CODES: Final[dict[type[errors.RaySchedError], cb.CloudburstError]] = {
-    errors.FunctionNotFoundError: cb.FUNC_NOT_FOUND,
-    errors.NotPinnedError: cb.NOT_PINNED,
-    errors.ExecutionError: cb.EXECUTION_ERROR,
-    errors.NoSuchDagError: cb.NO_SUCH_DAG,
-    errors.NoResourcesError: cb.NO_RESOURCES,
-    errors.DagExistsError: cb.DAG_ALREADY_EXISTS,
-    errors.NoSuchLimitError: cb.NO_SUCH_LIMIT,
-    errors.UnknownInputError: cb.UNKNOWN_INPUT,
+    **{kind: code for code, kind in ERRORS.items()},
     # The protocol has no codes for these. NO_RESOURCES tells clients that trying again may help.
     errors.InvalidDagError: cb.EXECUTION_ERROR,
     errors.BadMessageError: cb.EXECUTION_ERROR,
     errors.TimedOutError: cb.NO_RESOURCES,
     errors.KvsError: cb.NO_RESOURCES,
 }
-ERRORS: Final[dict[int, type[errors.RefusedError]]] = {
-    CODES[kind]: kind
-    for kind in (
-        errors.FunctionNotFoundError,
-        errors.NotPinnedError,
-        errors.ExecutionError,
-        errors.NoSuchDagError,
-        errors.NoResourcesError,
-        errors.DagExistsError,
-        errors.NoSuchLimitError,
-        errors.UnknownInputError,
-    )
-}
-"""The exception that clients raise for a code."""
 
 _BODIES: Final = frozenset(("arguments", "function_args", "signature"))
 """Fields that are limited only by the size of their message."""

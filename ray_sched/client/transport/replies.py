@@ -70,7 +70,9 @@ def read_report(request: Callable[..., list[bytes]], timeout_s: float, name: str
     return json.loads(body_in(request(ports.FUNCTION_CALL, parts, what, timeout_s, attempts=2), what))
 
 
-def refusal(code: int, reason: str, what: str, invalid: type[RefusedError] = RefusedError) -> RefusedError:
+def refusal(
+    code: cb.CloudburstError, reason: str, what: str, invalid: type[RefusedError] = RefusedError
+) -> RefusedError:
     """Return the error for an error code of the scheduler."""
     kind = invalid if code == cb.EXECUTION_ERROR else ERRORS.get(code, RefusedError)
     return kind(f"{what}: {reason or _REASONS.get(code, 'the scheduler refused it without a reason')}")
