@@ -52,9 +52,9 @@ from ray_sched.wire.sockets import (
     bind,
     bound_address,
     new_context,
-    receive,
-    receive_request,
     send_parts,
+    take_message,
+    take_request,
 )
 
 log = logging.getLogger(__name__)
@@ -173,10 +173,9 @@ class Relay:
 
     def _receive_from_clients(self) -> None:
         for _ in range(BATCH):
-            try:
-                peer, *message = receive_request(self._server)
-            except zmq.Again:
+            if (request := take_request(self._server)) is None:
                 return
+            peer, *message = request
             self._readiness.check(self._server)
             try:
                 self._on_message(peer, message)
@@ -280,9 +279,7 @@ class Relay:
             if not client.session.has_capacity:
                 client.blocked.add(socket)
                 return
-            try:
-                parts = receive(socket)
-            except zmq.Again:
+            if (parts := take_message(socket)) is None:
                 return
             try:
                 self._send(client, client.session.next([origin, *parts]))

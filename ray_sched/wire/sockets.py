@@ -98,18 +98,13 @@ def receive(socket: Socket, *first: bytes) -> list[bytes]:
             return frames
 
 
-def receive_request(socket: Socket) -> list[bytes]:
-    """As `receive`, for a ROUTER socket: its first part, the sender's identity, is never the last one."""
-    return receive(socket, receive_part(socket, DONTWAIT))
-
-
 def take_message(socket: Socket) -> list[bytes] | None:
     """Return all parts of the next message; None if there is none."""
     return receive(socket) if has_message(socket) else None
 
 
 def take_request(socket: Socket) -> list[bytes] | None:
-    """As `take_message`, for a ROUTER socket."""
+    """As `take_message`, for a ROUTER socket: its first part, the sender's identity, is never the last."""
     return receive(socket, receive_part(socket, DONTWAIT)) if has_message(socket) else None
 
 
