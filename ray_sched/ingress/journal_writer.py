@@ -100,7 +100,7 @@ class JournalWriter:
                     return
             ids, size = [*self._changed], 2 * size  # larger slices catch up with any rate of changes
         self._add_to_next(ids)
-        journal.use_next()
+        journal.rewrite(from_next=True)
 
     def _add_to_next(self, ids: Sequence[str]) -> None:
         self._journal.add_to_next([*self._table.snapshot_of(ids)])

@@ -80,17 +80,17 @@ class StoreJournal(Journal):
         if self._written is not self._jobs.stamps and self._has_begun:
             super().append(self._stamps_record())
 
-    def rewrite(self) -> None:
+    def rewrite(self, *, from_next: bool = False) -> None:
         is_first, self._has_begun = not self._has_begun, True
-        super().rewrite()
+        super().rewrite(from_next=from_next)
         if is_first and self._jobs.is_durable:
             # From now on, no copy from before this start is taken for the store.
             with contextlib.suppress(KvsError):  # the next commit does the same
                 self._jobs.commit(Commit())
             self.append([])
 
-    def _all_records(self) -> Iterable[Any]:
-        return self._stamps_record(), *super()._all_records()
+    def _extra_records(self) -> Iterable[Any]:
+        return [self._stamps_record()]
 
     def _stamps_record(self) -> tuple[Any, ...]:
         self._written = self._jobs.stamps

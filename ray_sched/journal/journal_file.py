@@ -57,7 +57,6 @@ class Journal:
         """Gets the error if the records cannot be written. By default, it is raised."""
         self._takes_records = True
         self._next: RecordFile | None = None
-        self._is_next_ready = False
 
     @property
     def is_complete(self) -> bool:
@@ -81,14 +80,14 @@ class Journal:
                 return
         self.rewrite()
 
-    def rewrite(self) -> None:
-        """Replace the records by a snapshot. For errors see `on_error`.
+    def rewrite(self, *, from_next: bool = False) -> None:
+        """Replace the records by a snapshot; with `from_next`, by the second file. For errors see `on_error`.
 
         After an error no record is left, because an outdated state would make the next process repeat
         finished work.
         """
         try:
-            self._file = self._take_next() or self._whole_snapshot()
+            self._file = self._take_next() if from_next else self._whole_snapshot()
         except OSError as error:
             self._file.clear()
             self._takes_records = False
@@ -101,18 +100,20 @@ class Journal:
         before, self._file = self._file, RecordFile(self.path, SMALL_BYTES)
         before.close()
 
-    def _all_records(self) -> Iterable[Any]:
-        return () if self._is_next_ready else self.snapshot()
+    def _extra_records(self) -> Iterable[Any]:
+        """Return the records that a subclass adds to each snapshot."""
+        return ()
 
     def _whole_snapshot(self) -> RecordFile:
         self._drop_next()
-        return self._file.replaced_by([*map(marshal.dumps, (_origin(), *self._all_records()))])[0]
+        records = _origin(), *self._extra_records(), *self.snapshot()
+        return self._file.replaced_by([*map(marshal.dumps, records)])[0]
 
     # --- a snapshot in parts ---
 
     @property
     def has_next(self) -> bool:
-        """True if a snapshot in parts has begun. `rewrite` drops it."""
+        """True if a snapshot in parts has begun. `rewrite` ends it."""
         return self._next is not None
 
     def begin_next(self) -> None:
@@ -126,18 +127,10 @@ class Journal:
         assert self._next is not None
         self._next.append_growing(marshal.dumps(record))
 
-    def use_next(self) -> None:
-        """Let the second file take the place of the journal. Raises OSError, as `rewrite` does."""
-        self._is_next_ready = True
-        try:
-            self.rewrite()
-        finally:
-            self._is_next_ready = False
-
-    def _take_next(self) -> RecordFile | None:
-        if (file := self._next) is None or not self._is_next_ready:
-            return None
-        for record in self._all_records():
+    def _take_next(self) -> RecordFile:
+        file = self._next
+        assert file is not None
+        for record in self._extra_records():
             self.add_to_next(record)
         file.path, self._next = file.path.replace(self.path), None
         self._file.close()

@@ -118,7 +118,7 @@ def test_a_journal_grows_while_its_snapshot_is_written_in_parts(path: Path) -> N
         state.change(key, bytes(SIZE))
         journal.add_to_next((key, state[key]))
         assert after_a_kill(path) == state and journal.has_next
-    journal.use_next()
+    journal.rewrite(from_next=True)
     assert [*journal.records()] == [*state.items()]
     state.change(0, b"later")
     assert after_a_kill(path) == state and [*path.parent.iterdir()] == [path]
