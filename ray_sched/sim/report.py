@@ -112,16 +112,8 @@ def _rounded(number: float) -> str:
 
 def write_timeline(path: str, runs: Sequence[Simulated], varied: str) -> None:
     """Write how many executors were wanted and there in each second of each run. Raises ConfigError."""
-    _write(
-        "--timeline",
-        path,
-        ["policy", *([varied] if varied else []), *Moment._fields],
-        (
-            [run.policy, *([run.value] if varied else []), *(f"{figure:g}" for figure in moment)]
-            for run in runs
-            for moment in run.outcome.timeline
-        ),
-    )
+    rows = [(run, [f"{figure:g}" for figure in moment]) for run in runs for moment in run.outcome.timeline]
+    _write("--timeline", path, varied, Moment._fields, rows)
 
 
 def write_csv(path: str, runs: Sequence[Simulated], varied: str) -> None:
@@ -130,8 +122,8 @@ def write_csv(path: str, runs: Sequence[Simulated], varied: str) -> None:
     for run in runs:
         figures = [of(run.outcome) for of in CSV_COLUMNS.values()]
         cells = ["" if math.isnan(figure) else f"{figure:.6g}" for figure in figures]
-        rows.append([run.policy, *([run.value] if varied else []), *cells])
-    _write("--csv", path, ["policy", *([varied] if varied else []), *CSV_COLUMNS], rows)
+        rows.append((run, cells))
+    _write("--csv", path, varied, CSV_COLUMNS, rows)
 
 
 def check_output(option: str, path: str) -> None:
@@ -147,11 +139,14 @@ def check_output(option: str, path: str) -> None:
                 )
 
 
-def _write(option: str, path: str, titles: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+def _write(
+    option: str, path: str, varied: str, titles: Iterable[str], rows: Iterable[tuple[Simulated, list[str]]]
+) -> None:
+    """Write a CSV file whose lines begin with the policy and the varied value of their run."""
     try:
         with Path(path).open("w", newline="", encoding="utf-8") as file:
             writer = csv.writer(file, lineterminator="\n")
-            writer.writerow(titles)
-            writer.writerows(rows)
+            writer.writerow(["policy", *([varied] if varied else []), *titles])
+            writer.writerows([run.policy, *([run.value] if varied else []), *cells] for run, cells in rows)
     except OSError as error:
         raise ConfigError(f"{option}: {path} cannot be written: {error.strerror}") from None
