@@ -14,7 +14,7 @@ import logging
 import threading
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
 from ray_sched.client.options import OF_FUNCTIONS
@@ -78,7 +78,7 @@ class CatalogStore:
         self._counts: dict[str, Count | None] = {}
         """How often each DAG had changed when it was looked at last."""
         self._functions_count: Count | None = None
-        """How often the index of functions had changed when it was read last."""
+        """How often the index of functions had changed when `new_functions` last succeeded."""
 
     # --- functions ---
 
@@ -226,16 +226,19 @@ class CatalogStore:
             if isinstance(stored, LWW):
                 self._kvs.put_expiring(key, stored.value, EXPIRES_S)
 
-    def functions(self) -> list[str]:
-        """Return the names that were added to the index since the last call, without invalid ones.
+    @contextmanager
+    def new_functions(self) -> Iterator[list[str]]:
+        """Return a context with all `functions`, or with none if the index is as in the last such block.
 
-        The first call returns all names; later ones may, too.
+        A block that still runs, or that has raised, does not count.
         """
         count = self.changes.count(FUNCTION_INDEX)
-        if count is not None and count == self._functions_count:
-            return []
-        index = self._kvs.get(FUNCTION_INDEX)
+        yield [] if count is not None and count == self._functions_count else self.functions()
         self._functions_count = count
+
+    def functions(self) -> list[str]:
+        """Return the names in the index, without invalid ones."""
+        index = self._kvs.get(FUNCTION_INDEX)
         if index is not None and not isinstance(index, SetLattice):
             log.warning("key=%s has no valid set of functions: %s", FUNCTION_INDEX, _lattice_type(index))
         keys = index.values if isinstance(index, SetLattice) else ()

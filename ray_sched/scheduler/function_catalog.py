@@ -360,8 +360,9 @@ class FunctionCatalog:
 
     def _add_indexed_functions(self) -> None:
         """Add the new functions of the store's index. Skip removed ones, whose names stay in the index."""
-        new = [name for name in self._store.functions() if not self._registry.has_function(name)]
-        self._add_functions(self._store.without_removed(new))
+        with self._store.new_functions() as names:
+            new = [name for name in names if not self._registry.has_function(name)]
+            self._add_functions(self._store.without_removed(new))
 
     def _add_functions(self, functions: Sequence[str]) -> None:
         """Add functions that the store has to the registry."""

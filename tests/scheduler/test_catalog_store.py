@@ -8,7 +8,7 @@ import pytest
 
 from ray_sched.config import Config
 from ray_sched.core.catalog.registry import GENERATED_MARK, KnownDag
-from ray_sched.errors import BadMessageError, LatticeMismatchError, RaySchedError
+from ray_sched.errors import BadMessageError, LatticeMismatchError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import SetLattice, SingleCausal
 from ray_sched.kvs.server import KvsServer
@@ -91,6 +91,11 @@ def test_values_that_are_no_dag_of_their_name_are_skipped(kvs: KvsClient, store:
     assert store.load_dags(["bytes", "other", "set", "missing"]) == {}
 
 
+def new_functions(store: CatalogStore) -> list[str]:
+    with store.new_functions() as names:
+        return sorted(names)
+
+
 def test_only_what_has_changed_is_read_again(
     kvs: KvsClient, store: CatalogStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,17 +104,26 @@ def test_only_what_has_changed_is_read_again(
     for each in dags.values():
         store.store_dag(KnownDag(each))
     store.store_function(cb.Function(name="f"), RECORD)
-    assert (store.changed_dags(dags), store.functions()) == ([], ["f"])
+    assert (store.changed_dags(dags), new_functions(store)) == ([], ["f"])
     with monkeypatch.context() as patch:
         patch.setattr(kvs, "get", lambda key: pytest.fail(f"{key} was read"))
         patch.setattr(kvs, "get_many", lambda keys: pytest.fail(f"{keys} were read"))
-        assert (store.changed_dags(dags), store.functions()) == ([], [])
+        assert (store.changed_dags(dags), new_functions(store)) == ([], [])
     CatalogStore(CONFIG, kvs).erase_dag(cb.Dag(name="b"))
     CatalogStore(CONFIG, kvs).store_dag(KnownDag(dag("c", "g")))
     CatalogStore(CONFIG, kvs).store_function(cb.Function(name="g"), RECORD)
     assert store.changed_dags(dags) == ["b", "c"]
     assert store.erased(["a", "b", "never there"]) == {"b"}
-    assert sorted(store.functions()) == ["f", "g"]
+    assert new_functions(store) == ["f", "g"]
+
+
+def test_functions_stay_new_until_a_reader_has_added_them(store: CatalogStore) -> None:
+    store.store_function(cb.Function(name="f"), RECORD)
+    with pytest.raises(TimedOutError), store.new_functions():
+        raise TimedOutError("the next read has failed")
+    with store.new_functions() as names:
+        assert names == new_functions(store) == ["f"]  # as for a concurrent request
+    assert new_functions(store) == []
 
 
 def test_a_key_that_holds_another_lattice_is_neither_overwritten_nor_erased(
