@@ -208,8 +208,8 @@ class ExecutorUpdates:
             message.labels,
         ):  # fmt: skip
             self._counts["statuses"] += 1
-        elif not self._apply_status(self._status_of(message, size), now):
-            return
+        else:
+            self._apply_status(self._status_of(message, size), now)
         if is_native and self._startup.is_restored:
             self._owner.on_status(address, message, now)
         if is_native:
@@ -337,10 +337,7 @@ class ExecutorUpdates:
             message.process, bool(message.session), message.is_extra, tuple(message.labels.items()),
         )  # fmt: skip
 
-    def _apply_status(self, status: Status, now: float) -> bool:
-        """Apply a status. Return False for a late one from a process that has been replaced."""
-        if self._table.is_from_old_process(status):
-            return False
+    def _apply_status(self, status: Status, now: float) -> None:
         end = self._table.missed_end(status)
         if end is not None:
             self._apply_status(end, now)
@@ -357,7 +354,6 @@ class ExecutorUpdates:
         if changed and not status.is_extra:  # the Policy must not pin functions there
             self._events.add(StatusReceived(status, now), urgent=not status.running)
         self._counts["statuses"] += 1
-        return True
 
     def on_pin_accept(self, body: bytes, now: float) -> None:
         answer = parse(cb.GenericResponse, body)

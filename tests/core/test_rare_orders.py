@@ -77,7 +77,9 @@ def test_an_executor_is_not_ignored_after_a_late_status_of_its_old_process() -> 
     group.table.on_status(new, group.now)
     group.table.on_status(group.table.missed_end(old), group.now)
     group.table.on_status(old, group.now)
-    assert not group.table.is_from_old_process(new)
+    group.table.on_status(group.table.missed_end(new), group.now)
+    group.table.on_status(new, group.now)
+    assert group.table.executors[EXECUTOR].process == new.process
 
 
 def test_a_cloudburst_executor_that_exits_during_a_restart_fails_its_calls() -> None:

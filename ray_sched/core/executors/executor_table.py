@@ -33,8 +33,6 @@ from ray_sched.core.executors.executor import Address, Executor, Status
 from ray_sched.core.executors.executor_pool import ExecutorPool
 from ray_sched.wire.kinds import is_release, without_nameless
 
-__all__ = ["DEPARTED_KEPT", "ExecutorPool", "ExecutorTable"]
-
 MAX_STALL_S = 2.0
 """If two checks for silent executors are further apart than this, this process itself was suspended."""
 
@@ -97,8 +95,6 @@ class ExecutorTable(Availability):
         self.retired: frozenset[tuple[Address, str]] = frozenset()
         """The functions that Cloudburst executors hold only for deleted DAGs. Their code may be outdated."""
         self._departed = BoundedDict[Address, None](DEPARTED_KEPT)
-        self._replaced = BoundedDict[Address, int](DEPARTED_KEPT)
-        """The last process of each restarted executor that has ended."""
         self._checked_at = math.inf
 
     def may_come(self, kind: str, now: float) -> bool:
@@ -137,8 +133,6 @@ class ExecutorTable(Availability):
         if not status.running:
             if executor is None:
                 return False
-            if executor.process != status.process:
-                self._replaced[address] = executor.process
             self.remove(address)
             return True
         changed = executor is None or executor.awaiting_status
@@ -213,7 +207,7 @@ class ExecutorTable(Availability):
             or executor.free != self._is_free(executor)
             or executor.is_booked
             or not 0.0 <= utilization <= self._usual_utilization
-            or (process and (process != executor.process or process == self._replaced.get(address)))
+            or (process and process != executor.process)
         ):
             return False
         executor.last_seen = now
@@ -233,13 +227,6 @@ class ExecutorTable(Availability):
         if executor is None or not status.running or status.process in (0, executor.process):
             return None
         return status._replace(running=False, functions=())
-
-    def is_from_old_process(self, status: Status) -> bool:
-        """Return whether this is a late status from a process that has been replaced.
-
-        This trusts the order of arrival. For executors with sessions, `Sessions.is_outdated` knows better.
-        """
-        return not status.takes_runs and self._replaced.get(status.address) == status.process != 0
 
     # --- functions ---
 

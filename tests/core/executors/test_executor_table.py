@@ -139,18 +139,6 @@ def test_the_first_status_of_a_new_process_reveals_the_end_of_the_last_one(first
     assert t.missed_end(status(A, process=8, running=False)) is None, "this status is the end itself"
 
 
-def test_a_late_status_of_a_replaced_process_is_recognized() -> None:
-    t = table()
-    t.on_status(status(A, "f", process=7), 0.0)
-    assert not t.is_from_old_process(status(A, process=7))
-    t.on_status(status(A, process=8, running=False), 1.0)
-    t.on_status(status(A, process=8), 1.0)
-    assert t.is_from_old_process(status(A, "f", process=7))
-    t.on_status(status(A, process=8, running=False), 2.0)  # process 8 leaves, and is not replaced
-    assert not t.is_from_old_process(status(A, process=8))
-    assert not t.is_from_old_process(status(A))
-
-
 def test_a_table_can_be_restored_from_another_one() -> None:
     t = table()
     t.on_status(status(A, "f"), 1.0)
@@ -227,7 +215,7 @@ def test_the_short_cut_for_unchanged_statuses_has_no_other_effect(events: list[A
         outcomes, fields = [], []
         for t in (short, long):
             if isinstance(event, Status):
-                outcomes.append((t.missed_end(event), t.is_from_old_process(event), t.on_status(event, now)))
+                outcomes.append((t.missed_end(event), t.on_status(event, now)))
             else:
                 outcomes.append(event(t, address, function, now))
             executors = t.executors.values()
