@@ -218,7 +218,7 @@ def test_the_disk_gets_a_cancel_before_the_next_job_with_its_key(stopped: Head) 
     head = stopped.up()
     head.submit("a", key="k", delay_s=10)
     head.is_store_stuck = True
-    head.owner.cancel("a", pb.Cancellation.WAITING, head.now)
+    head.cancel_now("a")
     head.submit("b", key="k", delay_s=10)
     head.is_store_stuck = False
     head.lose_power(20)

@@ -261,7 +261,7 @@ def test_the_journal_is_complete_at_each_slice_of_a_snapshot(heads: Heads) -> No
     while head.handler.work.begun:
         slices += 1
         for id in ids(OTHER, 3, 600 * slices % (4 * SLICE)):
-            head.owner.cancel(id, pb.Cancellation.WAITING, head.now)
+            head.cancel_now(id)
         head.owner.results.depart("me", head.now)
         head.owner.submit(header(), [f"new-{slices}"], [b""], head.now)
         head.handler.flush(head.now)

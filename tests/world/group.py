@@ -110,7 +110,7 @@ class Group(World):
         return self.submit(shared, id, given=message.SerializeToString(), inputs=inputs)
 
     def cancel(self, name: str, scope: pb.Cancellation.Scope = WAITING) -> bool:
-        was_waiting = self.owner.cancel(name, scope, self.now)
+        was_waiting = self.cancel_now(name, scope)
         self.flush()
         return was_waiting
 

@@ -15,8 +15,10 @@ from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Effects, Sends, Write
 from ray_sched.core.executors.executor import Address
 from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.slices import finish
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress import handler
+from ray_sched.ingress.cancellation import Reached
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import Reply
 from ray_sched.wire.message_types import ANSWERS
@@ -113,6 +115,11 @@ class World(HandlerHarness):
         if reply.reason:
             raise RaySchedError(reply.reason)
         return reply.body
+
+    def cancel_now(self, name: str, scope: pb.Cancellation.Scope = pb.Cancellation.WAITING) -> bool:
+        """Cancel a call as a request does, without a turn. Return whether it was waiting."""
+        self.handler.work.now = self.now
+        return Reached.WAITING in finish(self.handler.requests.cancelling.of_names([name], scope))
 
     def reply(self, peer: object, reply: Reply) -> None:
         self.replies.append(reply)

@@ -212,13 +212,6 @@ class CallOwner(CallData):
                 self.attempts.fail_without_arguments(each, now)
                 self._pass_on(now)
 
-    def cancel(self, name: str, scope: pb.Cancellation.Scope, now: float) -> bool:
-        """Cancel a call by its id or idempotency key. Returns whether it was waiting."""
-        call = self.find(name)
-        if call is None or call.header.is_step:
-            return False
-        return self.cancel_record(self.alone(call, name, now), scope, now)
-
     def cancel_record(self, call: Call, scope: pb.Cancellation.Scope, now: float) -> bool:
         """Cancel a call, or all items of a block. Returns whether it was waiting."""
         was_waiting = self.attempts.cancel(call, scope, now)

@@ -13,7 +13,6 @@ from ray_sched.core.slices import SLICE
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress import call_reports
 from ray_sched.wire import blocks, jobs_pb2
-from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.world.head import Head
 from tests.world.messages import ADDRESS, CHAIN, CLIENT, DIAMOND, PEER, arguments, header
@@ -180,7 +179,7 @@ def test_the_items_of_a_block_are_held_and_can_be_cancelled(head: Head) -> None:
     block = blocks.joined([arguments(number).SerializeToString() for number in range(3)])
     assert not head.owner.submit(header(chunk_size=0), ["map"], [block], head.now)
     pause(head, "f")
-    assert head.owner.cancel(blocks.item_id("map", 1), pb.Cancellation.WAITING, head.now)
+    assert head.cancel_now(blocks.item_id("map", 1))
     assert (head.finish_all(), held(head)) == (["running"], {"f": 2})
     resume(head, "f")
     assert head.finish_all() == [blocks.item_id("map", 0), blocks.item_id("map", 2)]
