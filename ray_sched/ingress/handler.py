@@ -169,9 +169,9 @@ class CallHandler:
         self._functions = owner.known
         for kind in config.kinds if config.ray_address else config.executor.kinds:
             self.table.to_add[kind] = ""  # until the Policy reports the supply
-        self.jobs = JobHandler(config, owner, files.jobs, outside, outlets, self.work)
-        self._ledger = self.jobs.ledger
         self._journal = JournalWriter(files.journal, owner.table, self.work, counts.warn)
+        self.jobs = JobHandler(config, owner, files.jobs, self._journal, outside, outlets, self.work)
+        self._ledger = self.jobs.ledger
         self.requests = CallRequests(config, owner, self.jobs, self.programs, outside, counts)
         self.executors = ExecutorUpdates(config, self.table, owner, self.startup, outlets)
         self._effects = effects = owner.effects

@@ -34,6 +34,7 @@ from ray_sched.core.slices import SLICE, LongWork, Work
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KvsError, NoResourcesError, RaySchedError
 from ray_sched.ingress.forwarding import InLoop, Outlets
 from ray_sched.ingress.job_file import JobFile
+from ray_sched.ingress.journal_writer import JournalWriter
 from ray_sched.ingress.request_ports import AnyReply, Peer
 from ray_sched.observe.logs import fields
 from ray_sched.observe.metrics import Sample
@@ -101,6 +102,7 @@ class JobHandler:
         config: Config,
         owner: CallOwner,
         file: JobFile,
+        journal: JournalWriter,
         outside: JobOutside,
         outlets: Outlets,
         work: LongWork,
@@ -113,6 +115,7 @@ class JobHandler:
         """When `flush` has to begin a commit, or to go on with a request."""
         self._max_name_bytes = config.constants.max_name_bytes
         self._owner = owner
+        self._journal = journal
         self._outside = outside
         self._counts = outlets.counts
         self._send = outlets.executors.send_typed
@@ -205,6 +208,7 @@ class JobHandler:
             self._on_commit(None, now)
 
     def _on_commit(self, error: RaySchedError | None, now: float) -> None:
+        self._journal.on_commit()
         waiters, self._committing, self.due_at = self._committing or [], None, -math.inf
         if error is None:
             self.ledger.on_committed(now)

@@ -50,7 +50,7 @@ class JournalWriter:
 
     def save(self) -> None:
         """Write the changes of the table, all or none."""
-        if (records := self._table.records) or self._journal.is_behind:
+        if records := self._table.records:
             if self._debug:
                 _log_placed(records)
             if self._changed is not None:
@@ -60,6 +60,15 @@ class JournalWriter:
             except OSError as error:
                 self._warn(AT_RISK, error)
             records.clear()
+
+    def on_commit(self) -> None:
+        """Write the stamp that a commit of jobs has given the store."""
+        if self._journal.is_behind:
+            self.save()  # first, because a snapshot may replace a full journal
+            try:
+                self._journal.append_stamps()
+            except OSError as error:
+                self._warn(AT_RISK, error)
 
     def tick(self, now: float) -> None:
         """Begin a snapshot if one is due."""
@@ -72,8 +81,7 @@ class JournalWriter:
             self._work.start(self._rewrite(), now)
 
     def _rewrite(self) -> Work[None]:
-        if self._table.records:
-            self.save()
+        self.save()
         if len(self._table.calls) <= SLICE:
             self._rewrite_at_once()
         else:
@@ -94,8 +102,7 @@ class JournalWriter:
             for some in in_slices(ids, size):
                 self._add_to_next(some)
                 yield SLICE
-                if self._table.records:
-                    self.save()
+                self.save()
                 if not journal.has_next:  # the journal could not grow, and has taken a snapshot itself
                     return
             ids, size = [*self._changed], 2 * size  # larger slices catch up with any rate of changes

@@ -35,7 +35,7 @@ class StoreJournal(Journal):
 
     @property
     def is_behind(self) -> bool:
-        """True if `append` has something to write, even without records."""
+        """True if the file lacks the stamp of the latest commit: see `append_stamps`."""
         return self._has_begun and self._written is not self._jobs.stamps
 
     def records(self) -> Iterable[Any]:
@@ -74,11 +74,9 @@ class StoreJournal(Journal):
     def _path_for(self, stamp: Stamp) -> Path:
         return self.path.with_name(f"{self.path.name}.of-{stamp.start}")
 
-    def append(self, record: Any) -> None:
-        if record:
-            super().append(record)
-        if self._written is not self._jobs.stamps and self._has_begun:
-            super().append(self._stamps_record())
+    def append_stamps(self) -> None:
+        """Add the store's present stamps. Raises OSError."""
+        self.append(self._stamps_record())
 
     def rewrite(self, *, from_next: bool = False) -> None:
         is_first, self._has_begun = not self._has_begun, True
@@ -87,7 +85,7 @@ class StoreJournal(Journal):
             # From now on, no copy from before this start is taken for the store.
             with contextlib.suppress(KvsError):  # the next commit does the same
                 self._jobs.commit(Commit())
-            self.append([])
+            self.append_stamps()
 
     def _extra_records(self) -> Iterable[Any]:
         return [self._stamps_record()]
