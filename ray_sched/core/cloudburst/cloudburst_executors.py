@@ -22,6 +22,7 @@ message. So:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
 
 from ray_sched.core.calls.call import NO_SIZES, Call, Header
 from ray_sched.core.catalog.dag_plans import Plan
@@ -53,11 +54,8 @@ class CloudburstExecutors:
         self._has_settings = has_settings
         self.unloadable: dict[str, tuple[int, ...]] = {}
         """The functions that native executors cannot load, each with its `ResolvedTarget.codes`."""
-
-    @property
-    def are_known(self) -> bool:
-        """True if the table has an executor that may be a Cloudburst one."""
-        return bool(self._table.cloudburst)
+        self.addresses: Final = table.cloudburst
+        """The executors that may be Cloudburst ones."""
 
     def check_function(self, header: Header, kind: str, now: float) -> None:
         """Raise BadMessageError if a new call has only Cloudburst executors, and would lose a guarantee."""
@@ -107,7 +105,7 @@ class CloudburstExecutors:
 
         That is a function that keeps state, and whose pin is on a Cloudburst executor or may go to one.
         """
-        for name in plan.names if self.are_known else ():
+        for name in plan.names if self.addresses else ():
             holders = self._table.functions.get(name) or ()
             is_bound = self._traits_of(name).keeps_state and not self._has_settings(name)
             if is_bound and not any(executor.takes_runs for executor in holders):
@@ -155,7 +153,7 @@ class CloudburstExecutors:
     def runs_on_native(self, plan: Plan, now: float) -> bool:
         """Return whether native executors can run all functions of a DAG."""
         table = self._table
-        if table.native and not self.are_known:
+        if table.native and not self.addresses:
             return True
         for function in plan.functions:
             holders = table.functions.get(function.name)

@@ -59,7 +59,7 @@ class Validation:
         """Raise RaySchedError if calls with this header must be refused."""
         if self._plans.draining:
             self._plans.check_not_deleted(header)
-        if self._cloudburst.are_known:
+        if self._cloudburst.addresses:
             self._check_for_cloudburst(header, now)
         if header.is_followed:
             self._check_rules(header)
@@ -92,7 +92,9 @@ class Validation:
         """Return whether Cloudburst executors have a pending call, or will get it."""
         if isinstance(call.state, HandedOver):
             return True
-        return self._cloudburst.are_known and not call.has_ended and self._lacks_native(call.header, now)
+        return (
+            bool(self._cloudburst.addresses) and not call.has_ended and self._lacks_native(call.header, now)
+        )
 
     def _lacks_native(self, header: Header, now: float) -> bool:
         if not header.is_dag:
