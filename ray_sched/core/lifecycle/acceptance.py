@@ -13,7 +13,6 @@ Later messages can change an accepted call: they bring new arguments, or a conti
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Sequence
 
 from ray_sched.config import Config
@@ -73,7 +72,7 @@ class Acceptance:
         except RaySchedError as error:
             return [(id, error) for id in ids if id not in known]
         if not header.key and not inputs and known.keys().isdisjoint(ids):
-            return self._submit_batch(header, ids, arguments, now, turn, may_send=True)
+            return self._add(header, ids, arguments, now, turn, may_send=True)
         # One at a time, because a call may join an earlier one of this message, or need its result.
         refusals: Refusals = []
         for id, own, needed in zip(ids, arguments, inputs or [()] * len(ids), strict=True):
@@ -87,49 +86,9 @@ class Acceptance:
         try:
             if header.key and self._join(header, id, arguments, now):
                 return []
-            if not inputs:
-                return self._submit_batch(header, [id], [arguments], now, turn, may_send=False)
-            if self._mode.is_draining and self._mode.sends_away(header):
-                raise StoppingError(f"{header.name!r} {STOPS}")
-            self.validation.check_inputs(header, inputs, now)
-            is_held = not all(self._table.calls[name].is_over for name in inputs)
-            if not self.validation.fitting(header, [arguments], now, is_held=is_held):
-                return [(id, self.validation.full_error(header, 0))]
             return self._add(header, [id], [arguments], now, turn, may_send=False, inputs=inputs)
         except RaySchedError as error:
             return [(id, error)]
-
-    def _submit_batch(
-        self,
-        header: Header,
-        ids: list[str],
-        arguments: list[bytes],
-        now: float,
-        turn: CallerId,
-        *,
-        may_send: bool,
-    ) -> Refusals:
-        """Accept new calls without inputs. For `may_send` see `Dispatcher.place`."""
-        if self._mode.is_draining and (refusal := self._refusal_of_drain(header)) is not None:
-            return [(id, refusal) for id in ids]
-        if (fitting := self.validation.fitting(header, arguments, now, is_held=False)) < len(ids):
-            refusals: Refusals = [
-                *zip(ids[fitting:], itertools.repeat(self.validation.full_error(header, fitting)))
-            ]
-            if fitting:
-                refusals += self._add(
-                    header, ids[:fitting], arguments[:fitting], now, turn, may_send=may_send
-                )
-            return refusals
-        return self._add(header, ids, arguments, now, turn, may_send=may_send) if ids else []
-
-    def _refusal_of_drain(self, header: Header) -> NoResourcesError | None:
-        if self._mode.sends_away(header):
-            return StoppingError(f"{header.name!r} {STOPS}")
-        # A job can wait for the next start, and a running call waits for a nested one.
-        if header.is_job or header.depth or self._mode.serves(header):
-            return None
-        return NoResourcesError(f"{header.name!r} {STOPS}")
 
     def _add(
         self,
@@ -142,7 +101,24 @@ class Acceptance:
         may_send: bool,
         inputs: tuple[str, ...] = (),
     ) -> Refusals:
-        """Add new calls to the table, and admit them. A call with inputs or a key comes alone."""
+        """Add the new calls that may wait to the table, and admit them. Return the refused ones.
+
+        A call with inputs or a key comes alone. Raises RaySchedError for wrong `inputs`. For `may_send` see
+        `Dispatcher.place`.
+        """
+        if self._mode.is_draining and (refusal := self._refusal_of_drain(header, inputs)) is not None:
+            return [(id, refusal) for id in ids]
+        is_held = False
+        if inputs:
+            self.validation.check_inputs(header, inputs, now)
+            is_held = not all(self._table.calls[name].is_over for name in inputs)
+        too_many: Refusals = []
+        if (fitting := self.validation.fitting(header, arguments, now, is_held=is_held)) < len(ids):
+            error = self.validation.full_error(header, fitting)
+            too_many = [(id, error) for id in ids[fitting:]]
+            ids, arguments = ids[:fitting], arguments[:fitting]
+        if not ids:
+            return too_many
         calls = self._table.add(header, ids, arguments, now, turn)
         if header.has_files or inputs:
             self._given.follow_table(now)
@@ -152,7 +128,16 @@ class Acceptance:
             self._results.keys.add(calls[0], now)
         if refusals := self._admission.admit_new(calls, now, may_send=may_send):
             self._results.keys.remove(calls[0], now)
-        return refusals
+        return too_many + refusals
+
+    def _refusal_of_drain(self, header: Header, inputs: tuple[str, ...]) -> NoResourcesError | None:
+        if self._mode.sends_away(header):
+            return StoppingError(f"{header.name!r} {STOPS}")
+        # A job can wait for the next start, and a running call waits for a nested one. `Admission.place`
+        # decides about a call with inputs.
+        if header.is_job or header.depth or inputs or self._mode.serves(header):
+            return None
+        return NoResourcesError(f"{header.name!r} {STOPS}")
 
     # --- later messages about accepted calls ---
 
