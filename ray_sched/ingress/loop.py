@@ -71,7 +71,7 @@ from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.membership import Membership
 from ray_sched.wire.readiness import Readiness, Socket, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
-from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, refuses, take_request
+from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, refuses, take_message, take_request
 from ray_sched.wire.versions import NUMBERED, UNNUMBERED, UNNUMBERED_GREETING, Versions, mismatch
 
 log = logging.getLogger(__name__)
@@ -306,10 +306,10 @@ class IngressLoop:
             # Such a client takes any reply to its heartbeat as good, and ends its calls only without one.
             typed[UNNUMBERED_GREETING] = lambda *_: None
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
+        untyped = by_body if special else usual
         handler = partial(
-            request_handler, by_body if special else usual, self._limit(port), self.counts, self.counts.drop,
-            self.calls.before_replies, typed=typed,
-        )  # fmt: skip
+            request_handler, untyped, self._limit(port), self.counts, self.calls.before_replies, typed=typed
+        )
         take: Take = take_request
         if port == ports.CONNECT:
             self._connections = Connections(self._authenticator.disconnections(socket))
@@ -338,11 +338,11 @@ class IngressLoop:
             ports.PIN_ACCEPT: self.executors.on_pin_accept,
             ports.CONTINUATION: when_serving(requests.on_continuation),
         }
-        limits = self._limit(port), self.counts, self.counts.drop
+        limits = self._limit(port), self.counts
         if port == ports.STATUS:
             self._add(self.out.ports.events, self._on_executor_ports)
             self._listen_locally(port, push_handler(port, self.executors.on_status, *limits, None))
-        self._add(socket, push_handler(port, handlers[port], *limits))
+        self._add(socket, push_handler(port, handlers[port], *limits, take_message))
 
     def _bound(self, port: ports.Port) -> Socket:
         return bind(

@@ -107,9 +107,8 @@ class Limit(NamedTuple):
 def request_handler(
     handle: Callable[[bytes, Peer, float], AnyReply | None],
     limit: Limit,
-    counts: Counter[str],
-    drop: Drop,
-    before_replies: Callable[[], None] = lambda: None,
+    counts: Counts,
+    before_replies: Callable[[], None],
     take: Take | None = take_request,
     typed: Mapping[bytes, Callable[[bytes, Peer, float], AnyReply | None]] = {},
 ) -> Callable[[Any, float], bool]:
@@ -129,7 +128,7 @@ def request_handler(
         try:
             end = frames.index(b"", 1) + 1  # as in a REP socket, the envelope ends with the first empty frame
         except ValueError:
-            drop("no_envelope", "a request without an empty delimiter frame")
+            counts.drop("no_envelope", "a request without an empty delimiter frame")
             return
         parts = len(frames) - end
         wants_reason = parts > 1 and frames[end + 1] in handlers
@@ -164,7 +163,7 @@ def request_handler(
         nonlocal sent
         before_replies()
         for peer, reply in replies:
-            reply_to(peer, reply, drop)
+            reply_to(peer, reply, counts.drop)
         sent += len(replies)
         replies.clear()
 
@@ -183,12 +182,7 @@ def request_handler(
 
 
 def push_handler(
-    port: int,
-    handle: Callable[[bytes, float], None],
-    limit: Limit,
-    counts: Counter[str],
-    drop: Drop,
-    take: Take | None = take_message,
+    port: int, handle: Callable[[bytes, float], None], limit: Limit, counts: Counts, take: Take | None
 ) -> Callable[[Any, float], bool]:
     """Return the function for a PULL socket; without `take`, for the local channels of its port."""
     max_bytes = limit.max_bytes
@@ -201,11 +195,11 @@ def push_handler(
                 raise limit.exceeded(len(frames[0]))
             handle(frames[0], now)
         except RaySchedError as error:
-            drop(f"port_{port}", error)
+            counts.drop(f"port_{port}", error)
         except Exception as error:  # a bug: it costs only this message
             log.exception("a message on port %d failed", port)
             counts["failed"] += 1
-            drop(f"port_{port}", error)
+            counts.drop(f"port_{port}", error)
 
     return _for_one_turn(take, on_message)
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from collections import Counter
 from collections.abc import Iterator
 
 import pytest
 import zmq
 
-from ray_sched.ingress.request_ports import REPLIES_TOGETHER, Limit, Peer, reply_to, request_handler
+from ray_sched.ingress.request_ports import REPLIES_TOGETHER, Counts, Limit, Peer, reply_to, request_handler
 from ray_sched.wire.codec import ACCEPTED, Reply
 from ray_sched.wire.local_channels import LocalChannel
 from tests.waiting import WAIT_S
@@ -45,9 +44,7 @@ def test_requests_that_come_while_replies_are_sent_are_handled(
             second.send_multipart([b"", request])
             assert port.poll(WAIT_MS)  # this consumes the signal of the new request
 
-    echo = request_handler(
-        lambda body, peer, now: Reply(body), LIMIT, Counter(), lambda *_: None, before_replies
-    )
+    echo = request_handler(lambda body, peer, now: Reply(body), LIMIT, Counts(), before_replies)
     first.send_multipart([b"", b"first"])
     assert port.poll(WAIT_MS)
     while echo(port, 0.0):
@@ -76,7 +73,7 @@ def test_replies_are_sent_after_their_calls_are_saved(
         handled.append(body)
         return Reply(body)
 
-    serve = request_handler(handle, LIMIT, Counter(), lambda *_: None, save)
+    serve = request_handler(handle, LIMIT, Counts(), save)
     bodies = [b"%d" % number for number in range(3 * REPLIES_TOGETHER)]
     for body in bodies:
         client.send_multipart([b"", body])
