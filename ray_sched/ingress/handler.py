@@ -30,8 +30,6 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, HandedOverResults, Known, Supply, to_add_of
 from ray_sched.config import Config
 from ray_sched.core.calls.dag_ids import DagId
-from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program, Programs, detached, program_of
 from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.clock import SteadyClock
@@ -61,6 +59,7 @@ from ray_sched.ingress.startup import DAGS, EXECUTORS, RESTORING, SERVING, Start
 from ray_sched.ingress.store_journal import StoreJournal
 from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import SCRATCH_FILE
+from ray_sched.kvs.key_watch import KeyWatch
 from ray_sched.observe.logs import entry_logger, fields, policy_error_logger
 from ray_sched.observe.timeline import Recorded
 from ray_sched.wire import calls_pb2 as pb
@@ -79,20 +78,14 @@ _port_of: Final = itemgetter(1)
 class Outside(JobOutside, Protocol):
     """The operations that need sockets, threads or other actors."""
 
+    key_watch: KeyWatch
+    """Calls `owner.on_stored` when store keys exist."""
+
     def request_state(self, now: float) -> None:
         """Request the executors and DAGs that are not known, for `learn` and `learn_executors`."""
 
     def request_releases(self, called: Mapping[str, str]) -> None:
         """Ask the Scheduler to create releases for functions with `setup`. `called` has each one's kind."""
-
-    def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
-        """Write results and fallback errors to the store: see `ResultWriter.write`."""
-
-    def remove(self, key: str) -> None:
-        """Remove a store key."""
-
-    def watch(self, keys: Sequence[str]) -> None:
-        """Call `owner.on_stored` when these store keys exist: see `KeyWatch.watch`."""
 
     def probe(self, address: Address) -> None:
         """Connect to a silent executor. If it greets or its machine refuses, call `executors.on_probed`."""
@@ -286,15 +279,15 @@ class CallHandler:
     def _start_outside_work(self, now: float) -> None:
         """Carry out the effects on the store, on connections and on linked files."""
         effects = self._effects
-        self._outside.write(_taken(effects.writes), _taken(effects.fallbacks))
+        self._outside.writer.write(_taken(effects.writes), _taken(effects.fallbacks))
         if effects.watches:
-            self._outside.watch(_taken(effects.watches))
+            self._outside.key_watch.watch(_taken(effects.watches))
         for executor in _taken(effects.probes):
             self._outside.probe(executor)
         for address in _taken(effects.closed):
             self._out.close_caller(address)
         for key in _taken(effects.removals):
-            self._outside.remove(key)
+            self._outside.writer.remove(key)
 
     # --- time ---
 

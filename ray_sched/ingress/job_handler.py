@@ -36,6 +36,7 @@ from ray_sched.ingress.forwarding import InLoop, Outlets
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.journal_writer import JournalWriter
 from ray_sched.ingress.request_ports import AnyReply, Peer
+from ray_sched.ingress.result_writer import ResultWriter
 from ray_sched.observe.logs import fields
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -58,10 +59,9 @@ Message = tuple[Address, bytes, bytes]
 
 
 class JobOutside(Protocol):
-    def reply(self, peer: Peer, reply: Reply) -> None: ...
+    writer: ResultWriter
 
-    def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
-        """Remove store keys, and then call a function in the loop, even if the removal has failed."""
+    def reply(self, peer: Peer, reply: Reply) -> None: ...
 
     def keep_dags(self, names: Sequence[str]) -> None:
         """Restart the time to live of the DAGs with these names. Names of functions are ignored."""
@@ -407,7 +407,7 @@ class JobHandler:
             failed = self.file.by_ids([id for id in ids if check_job(now, id)])
             keys = [ONCE + row.id for row in failed]
             keys += filter(None, (header_of(row.header).to.key for row in failed))
-            self._outside.remove_results(keys, self._refusing(peer, run_again))
+            self._outside.writer.remove_all(keys, self._refusing(peer, run_again))
 
         def run_again(now: float) -> None:
             # An earlier job of this request may have taken a job's idempotency key.

@@ -31,8 +31,7 @@ from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.metrics_publisher import metrics_enabled
 from ray_sched.config import Config
-from ray_sched.core.calls.destination import SHARED_VALUES, Destination
-from ray_sched.core.calls.effects import Write
+from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.executors.executor import Address
 from ray_sched.errors import BadMessageError, RaySchedError
@@ -158,9 +157,9 @@ class IngressLoop:
                 self._files.start_paused.touch()
             outlets = Outlets(self.out, self._events, self.counts, self.mailbox.put)
             self.calls = calls = CallHandler(config, self, outlets, self._files, random.SystemRandom(), now)
-            self._writer = ResultWriter(config, self.mailbox.put, calls.owner.results.on_written)
-            self._key_watch = KeyWatch(
-                self._writer.kvs, lambda keys: self.mailbox.put(partial(calls.owner.on_stored, keys))
+            self.writer = ResultWriter(config, self.mailbox.put, calls.owner.results.on_written)
+            self.key_watch = KeyWatch(
+                self.writer.kvs, lambda keys: self.mailbox.put(partial(calls.owner.on_stored, keys))
             )
         except BaseException:
             self._close()
@@ -411,8 +410,8 @@ class IngressLoop:
             if not self._stopping.is_set():
                 self._on_failure()
         finally:
-            self._key_watch.close()
-            self._writer.close(0.0)
+            self.key_watch.close()
+            self.writer.close(0.0)
             self._local_peers.close(LINGER_MS / 1000)
             self.out.close()
             self._readiness.close()
@@ -421,7 +420,7 @@ class IngressLoop:
 
     def _tick(self, now: float) -> None:
         self.calls.tick(now)
-        self._writer.retry()
+        self.writer.retry()
         self._near.renew()
         self.calls.flush(now)
         for peer in self._held.waiting_clients(now):
@@ -432,7 +431,7 @@ class IngressLoop:
     def _write_last(self) -> None:
         """Let the store take the last results, and then commit the last changes of jobs."""
         self.calls.jobs.finish_commit()
-        self._writer.finish(LAST_WRITES_S)
+        self.writer.finish(LAST_WRITES_S)
         now = time.monotonic()
         for act in self.mailbox.take():
             act(now)
@@ -554,18 +553,6 @@ class IngressLoop:
             self._worker.ask(self._scheduler, "whole_update", (), partial(on_state, self.calls.learn))
         if EXECUTORS in self.calls.startup.lacks:
             self._worker.ask(self._policy, "known", (), partial(on_state, self.calls.learn_executors))
-
-    def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
-        self._writer.write(writes, fallbacks)
-
-    def remove(self, key: str) -> None:
-        self._writer.remove(key)
-
-    def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
-        self._writer.remove_all(keys, then)
-
-    def watch(self, keys: Sequence[str]) -> None:
-        self._key_watch.watch(keys)
 
     def keep_dags(self, names: Sequence[str]) -> None:
         self._worker.notify(self._scheduler, "keep_dags", names)

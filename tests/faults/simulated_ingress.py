@@ -250,7 +250,7 @@ class SimulatedIngress(Process, ingress.HandlerHarness):
             if not self.world.callers[program.address].is_up:
                 self.after(DELAY_S, self.handler.programs.refused, program.id, self.world.now)
 
-    def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
+    def remove_all(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
         for key in keys:
             self.remove(key)
         self.after(DELAY_S, lambda: then(self.world.now))

@@ -81,6 +81,7 @@ class HandlerHarness:
 
     def __init__(self, config: Config) -> None:
         self.config = config
+        self.writer = self.key_watch = self
         self.events: list[object] = []
         """What the handler has for the Policy."""
 

@@ -148,7 +148,7 @@ class World(HandlerHarness):
         self.effects.removals.append(key)
         self.stored.pop(key, None)
 
-    def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
+    def remove_all(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
         for key in keys:
             self.stored.pop(key, None)
         then(self.now)
