@@ -61,7 +61,7 @@ class DrainSearch:
             yield SKIPPING_COST + len(own)
         last, names = 0, {dag.name for dag in self._dags}
         while self._drained and (rows := self._ledger.rows.waiting(last, SLICE)):  # shelved jobs
-            for _, id, name in rows:
+            for _, id, name, _ in rows:
                 if name in names and (job := self._ledger.recall_id(id, self._work.now)):
                     self._look_at(job)
                     yield 1

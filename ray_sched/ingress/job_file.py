@@ -220,13 +220,8 @@ class JobFile:
         sql = "SELECT id FROM jobs WHERE id > ? AND id < ? AND +state = 'waiting' AND is_shelved ORDER BY id"
         return [id for (id,) in self._read(f"{sql} LIMIT ?", after or f"{program}-", f"{program}.", most)]
 
-    def waiting(self, after: int, most: int) -> list[tuple[int, str, str]]:
-        sql = "SELECT number, id, function FROM jobs INDEXED BY jobs_by_state WHERE state = 'waiting'"
-        return self._read(f"{sql} AND number > ? ORDER BY number LIMIT ?", after, most)
-
-    def waiting_headers(self, after: int, most: int) -> list[tuple[int, str, bytes]]:
-        """Return the rows of `waiting`, each as its number, function and header."""
-        sql = "SELECT number, function, header FROM jobs INDEXED BY jobs_by_state WHERE state = 'waiting'"
+    def waiting(self, after: int, most: int) -> list[tuple[int, str, str, bytes]]:
+        sql = "SELECT number, id, function, header FROM jobs INDEXED BY jobs_by_state WHERE state = 'waiting'"
         return self._read(f"{sql} AND number > ? ORDER BY number LIMIT ?", after, most)
 
     def open_job_of(self, schedule: str) -> str:

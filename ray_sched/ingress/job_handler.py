@@ -275,8 +275,8 @@ class JobHandler:
     def count_waiting(self, functions: Collection[str]) -> Work[dict[str, int]]:
         """Return the number of waiting jobs that need each of these functions, also as their `on_failure`."""
         counts, after = Counter[str](), 0
-        while found := self.file.waiting_headers(after, SLICE):
-            for _, function, header in found:
+        while found := self.file.waiting(after, SLICE):
+            for _, _, function, header in found:
                 handler = CallHeader.FromString(header).options.on_failure.function
                 counts.update(name for name in {function, handler} if name in functions)
             after = found[-1][0]

@@ -130,8 +130,8 @@ class Rows(Protocol):
     def shelved_of(self, program: str, after: str, most: int) -> list[str]:
         """Return the first `most` ids of a program's shelved rows that follow the id `after`."""
 
-    def waiting(self, after: int, most: int) -> list[tuple[int, str, str]]:
-        """Return the number, id and function of the first `most` waiting rows behind the number `after`."""
+    def waiting(self, after: int, most: int) -> list[tuple[int, str, str, bytes]]:
+        """Return the number, id, function and header of the first `most` waiting rows after a number."""
 
     def open_job_of(self, schedule: str) -> str:
         """Return the id of a schedule's latest job that has not ended; "" if there is none."""
