@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any
 
 from ray_sched.core.calls.dag_ids import DagId
@@ -19,25 +19,14 @@ from ray_sched.core.catalog.nameless_releases import FunctionVersions
 from ray_sched.core.executors.executor import Pin
 
 
-@dataclass(frozen=True)
-class Update:
-    """The changes since the last update, or everything in a snapshot."""
+@dataclass(kw_only=True)
+class _SentWhole:
+    """The fields that each update has in full. Their values are replaced, and never changed in place."""
 
-    epoch: int
-    number: int
-    is_snapshot: bool = False
-    dags: dict[str, bytes | None] = field(default_factory=dict)
-    """Serialized `Dag`s with their generations, by name; None for a deleted one."""
-    functions: dict[str, int] = field(default_factory=dict)
-    """When each function was last registered, in Unix microseconds."""
-    pins: tuple[Pin, ...] = ()
-    """The functions of a new DAG, whose executors may not have reported them yet."""
     kinds: dict[str, str] = field(default_factory=dict)
     """All functions that were registered with a kind of executor, and that kind."""
     settings: dict[str, FunctionSettings] = field(default_factory=dict)
     """All public functions with batches or `setup`."""
-    traits: dict[str, Traits] = field(default_factory=dict)
-    """The `Traits` of each function, which decide on which executors it can run."""
     options: dict[str, bytes] = field(default_factory=dict)
     """All deployed functions, and the serialized `CallOptions` that their release gives their calls."""
     releases: tuple[bytes, ...] = ()
@@ -50,25 +39,31 @@ class Update:
     """The identity of the store; empty while it is not known."""
 
 
-class Publisher:
+@dataclass
+class Update(_SentWhole):
+    """The changes since the last update, or everything in a snapshot."""
+
+    epoch: int
+    number: int
+    is_snapshot: bool = False
+    dags: dict[str, bytes | None] = field(default_factory=dict)
+    """Serialized `Dag`s with their generations, by name; None for a deleted one."""
+    functions: dict[str, int] = field(default_factory=dict)
+    """When each function was last registered, in Unix microseconds."""
+    pins: tuple[Pin, ...] = ()
+    """The functions of a new DAG, whose executors may not have reported them yet."""
+    traits: dict[str, Traits] = field(default_factory=dict)
+    """The `Traits` of each function, which decide on which executors it can run."""
+
+
+class Publisher(_SentWhole):
     def __init__(self, epoch: int) -> None:
+        super().__init__()
         self._epoch = epoch
         self._number = 0
         self._dags: dict[str, bytes] = {}
         self._functions: dict[str, int] = {}
         self._changes: dict[str, bytes | None] = {}
-        self.kinds: dict[str, str] = {}
-        """The value for `Update.kinds`. The dict is replaced, and never changed in place."""
-        self.settings: dict[str, FunctionSettings] = {}
-        """The value for `Update.settings`. The dict is replaced, and never changed in place."""
-        self.options: dict[str, bytes] = {}
-        """The value for `Update.options`. The dict is replaced, and never changed in place."""
-        self.versions: Mapping[str, FunctionVersions] | None = None
-        """The value for `Update.versions`. The dict is replaced, and never changed in place."""
-        self.draining: Mapping[DagId, bytes] = {}
-        """The value for `Update.draining`. The dict is replaced, and never changed in place."""
-        self.releases: tuple[bytes, ...] = ()
-        self.store_id = ""
         self._changed_functions: dict[str, int] = {}
         self.traits: dict[str, Traits] = {}
         """Read-only: see `set_traits`."""
@@ -104,18 +99,8 @@ class Publisher:
         return self._update(is_snapshot=True, dags=dags, functions=functions, traits=traits)
 
     def _update(self, **changes: Any) -> Update:
-        return Update(
-            self._epoch,
-            self._number,
-            kinds=self.kinds,
-            settings=self.settings,
-            options=self.options,
-            releases=self.releases,
-            versions=self.versions,
-            draining=self.draining,
-            store_id=self.store_id,
-            **changes,
-        )
+        whole = {each.name: getattr(self, each.name) for each in fields(_SentWhole)}
+        return Update(self._epoch, self._number, **whole, **changes)
 
 
 class UpdateOutcome(enum.Enum):
