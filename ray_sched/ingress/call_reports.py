@@ -33,6 +33,7 @@ from ray_sched.core.calls.states import (
     Transition,
 )
 from ray_sched.core.executors.executor_table import ExecutorTable
+from ray_sched.core.jobs.rows import STATE_AFTER
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.limits.limits import NamedLimit
 from ray_sched.core.scheduling.oversized import described
@@ -54,7 +55,6 @@ MAX_LOCKS_SHOWN: Final = 20
 SAME_TIME_S: Final = 0.01
 """Times that differ by less count as equal. A time changes a little on its way to the disk and back."""
 WAITING, RUNNING, HANDED_OVER = "waiting", "running", "handed over"
-_ENDS: Final[dict[int, str]] = {pb.Outcome.DONE: "done", pb.Outcome.CANCELLED: "cancelled"}
 _STORE: Final = (
     "the store, which is busy, unreachable or full (if it is full, delete keys, free disk space, or raise "
     "kvs.max_bytes)"
@@ -297,7 +297,7 @@ def _state_and_error(owner: CallOwner, call: Call) -> tuple[str, str]:
     """Return the `state` and `error` of a `CallReport`. They also work for a call that has left the table."""
     for each in call.history():
         if isinstance(each.state, Ended):
-            return _ENDS.get(each.state.kind, "failed"), each.state.error
+            return STATE_AFTER.get(each.state.kind, "failed"), each.state.error
     if call.latest_event in (events.HAND_OVER, events.GIVE_UP):
         return HANDED_OVER, ""
     return (RUNNING, "") if owner.dag_runs.phase_of(call) == SENT else (WAITING, call.last_error)
@@ -604,7 +604,7 @@ def _verdict(ended: Ended) -> str:
         return ""
     if ended.kind == pb.Outcome.NOT_RUN:
         return f"refused: {ended.error}"
-    return f"{_ENDS.get(ended.kind, 'failed')}: {_without_text(ended.error)}"
+    return f"{STATE_AFTER.get(ended.kind, 'failed')}: {_without_text(ended.error)}"
 
 
 def _without_text(error: str) -> str:

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
 from ray_sched.errors import BadMessageError, InvalidArgumentError
 
 SETTINGS: Final = "ray_sched/function_settings"
@@ -24,8 +25,6 @@ MAX_BATCH_SIZE: Final = 10_000
 MAX_BATCH_WAIT_S: Final = 3600
 MAX_REPLICAS: Final = 1000
 
-_MARK: Final = "~"
-"""A copy of `registry.GENERATED_MARK`. Importing it would make a cycle, through the table of executors."""
 _PRIVATE: Final = re.compile(r"b(\d{1,5})w(\d{1,10})r(\d{1,4})p(\w+)", re.ASCII)
 
 
@@ -61,7 +60,7 @@ NO_TRAITS: Final = Traits(is_native=False, keeps_state=False)
 
 def traits_of(function: str, known: Mapping[str, Traits]) -> Traits:
     """Return the traits of a function. `known` has the traits of the public functions."""
-    return known.get(function) or (NATIVE_FUNCTION if _MARK in function else NO_TRAITS)
+    return known.get(function) or (NATIVE_FUNCTION if GENERATED_MARK in function else NO_TRAITS)
 
 
 def check_settings(function: str, batch_size: int, batch_wait_s: float, replicas: int) -> None:
@@ -77,13 +76,13 @@ def check_settings(function: str, batch_size: int, batch_wait_s: float, replicas
 def private_name(name: str, settings: FunctionSettings) -> str:
     """Return a generated name with the settings in it."""
     size, wait_us = settings.batch_size, round(settings.batch_wait_s * 1e6)
-    return f"{name}{_MARK}b{size}w{wait_us}r{settings.replicas}p{settings.program}"
+    return f"{name}{GENERATED_MARK}b{size}w{wait_us}r{settings.replicas}p{settings.program}"
 
 
 @lru_cache(maxsize=4096)
 def settings_in(name: str) -> FunctionSettings:
     """Return the settings in the name of a private function; `NO_SETTINGS` for all other names."""
-    found = _PRIVATE.fullmatch(name.rpartition(_MARK)[2]) if _MARK in name else None
+    found = _PRIVATE.fullmatch(name.rpartition(GENERATED_MARK)[2]) if is_private(name) else None
     if found is None:
         return NO_SETTINGS
     size, wait_us, replicas = map(int, found.groups()[:3])
