@@ -322,7 +322,8 @@ class Availability:
         # Executors that are only known from other schedulers may be gone.
         is_by_load = executor.takes_runs and self._places_calls
         is_able = self._is_standalone or not executor.functions
-        return executor.reported and is_able and not is_by_load and not executor.unpinned
+        is_restarting = executor.unpinned or executor.kept_for_pin_until
+        return executor.reported and is_able and not is_by_load and not is_restarting
 
     def _update_free(self, executor: Executor) -> None:
         self._set_free(executor, self._is_free(executor))

@@ -268,9 +268,6 @@ class ExecutorTable(Availability):
                 executor.kept_for_pin_until = now + RESTART_S
             self._update_free(executor)
 
-    def _is_free(self, executor: Executor) -> bool:
-        return not executor.kept_for_pin_until and super()._is_free(executor)
-
     def assume_free(self, address: Address) -> None:
         """Use an executor again that was sent unpins for everything and has not sent a status since."""
         executor = self.executors.get(address)
