@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 import random
+import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -202,22 +203,23 @@ class EventForwarding:
         self._mailbox = mailbox
         self._drop = drop
         self._events: list[Event] = []
-        self._urgent = False
+        self._flush_at = math.inf
+        """When `_events` become the next batch, if the one before is confirmed by then."""
         self._sending: list[Event] = []
         """The batch that the Policy has not confirmed."""
-        self._retry_at: float | None = None
-        self._flush_at = math.inf
+        self.due_at = math.inf
+        """When `send` has to be called."""
         self._sender = random.SystemRandom().getrandbits(48)
         self._number = 0
 
-    @property
-    def is_due(self) -> bool:
-        """True if there is an event to send."""
-        return bool(self._events or self._sending)
-
     def add(self, event: Event, *, urgent: bool = False) -> None:
+        if urgent:
+            self._flush_at = -math.inf
+        elif not self._events:
+            self._flush_at = time.monotonic() + FLUSH_S
         self._events.append(event)
-        self._urgent |= urgent
+        if not self._sending:
+            self.due_at = self._flush_at
 
     def drop_oldest(self) -> None:
         """Drop the oldest events if too many wait."""
@@ -225,33 +227,27 @@ class EventForwarding:
             self._drop("events", f"the policy is not responding, {len(self._events)} events are queued")
             del self._events[: len(self._events) - MAX_EVENTS]
 
-    def flush_if_due(self, now: float) -> None:
-        if self._sending:
-            if self._retry_at is not None and now >= self._retry_at:
-                self._send(now)
-        elif self._events:
-            self._flush_at = min(self._flush_at, now if self._urgent else now + FLUSH_S)
-            if now >= self._flush_at:
-                self._flush_at, self._urgent = math.inf, False
-                self._sending, self._events = self._events, []
-                self._number += 1
-                self._send(now)
-
-    def _send(self, now: float) -> None:
-        self._retry_at = None
+    def send(self, now: float) -> None:
+        """Send the batch that has failed, or else the next one."""
+        if not self._sending:
+            self._sending, self._events = self._events, []
+            self._flush_at = math.inf
+            self._number += 1
+        self.due_at = math.inf
         arguments = self._sending, self._sender, self._number
 
         def answered(_: object, error: BaseException | None) -> None:
             self._mailbox.put(lambda now: self._answered(error, now))
 
         if not self._worker.ask(self._policy, "on_events", arguments, answered):
-            self._retry_at = now + RETRY_S
+            self.due_at = now + RETRY_S
 
     def _answered(self, error: BaseException | None, now: float) -> None:
         if error is None:
             self._sending = []
+            self.due_at = self._flush_at
         else:
-            self._retry_at = now + RETRY_S
+            self.due_at = now + RETRY_S
 
 
 InLoop = Callable[[Callable[[float], Any]], None]

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import random
 import threading
 import time
@@ -392,7 +393,8 @@ class IngressLoop:
                 if measured and (sent := owner.sender.sent + owner.handover.sent) != measured_calls:
                     self._turns.observe(time.monotonic() - now, sent - measured_calls)  # one reading for all
                     measured_calls = sent
-                self._events.flush_if_due(now)
+                if now >= self._events.due_at:
+                    self._events.send(now)
                 if now >= next_sweep:
                     self._forwarding.sweep(now)
                     self.calls.sweep(now)
@@ -441,7 +443,8 @@ class IngressLoop:
 
     def _is_busy(self) -> object:
         """Return whether something is due soon, even if no messages come."""
-        return self.calls.is_due or len(self._forwarding) or self._events.is_due or self.out.has_work
+        has_events = self._events.due_at < math.inf
+        return self.calls.is_due or len(self._forwarding) or has_events or self.out.has_work
 
     def _close(self) -> None:
         """Free the ports."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -90,10 +92,9 @@ class Forwarders:
             act(now)
 
     def flushed(self, now: float, number: int) -> list[Event]:
-        """Send a batch, which is the actor's call of that number, and return its events. `now`: when they
-        came."""
-        self.events.flush_if_due(now)
-        self.events.flush_if_due(now + FLUSH_S)
+        """Send the batch that is due, which is the actor's call of that number, and return its events."""
+        assert self.events.due_at <= time.monotonic() + FLUSH_S or self.events.due_at <= now
+        self.events.send(now)
         self.forwarded(number)
         method, (events, _, _) = self.calls[-1]
         assert method == "on_events"
@@ -168,9 +169,9 @@ def test_a_failed_batch_is_sent_again_before_later_events(ingress: Forwarders) -
     ingress.events.add(first)
     assert ingress.flushed(100.0, 1) == [first]
     ingress.events.add(second)
-    ingress.events.flush_if_due(101.0)
+    assert ingress.events.due_at == math.inf, "one batch is in flight at a time"
     ingress.answer(0, 101.0, DOWN)
-    ingress.events.flush_if_due(101.0 + RETRY_S / 2)
+    assert ingress.events.due_at == 101.0 + RETRY_S
     assert ingress.flushed(101.0 + RETRY_S, 2) == [first]
     assert ingress.calls[0] == ingress.calls[1], "the number is the same, so the Policy ignores one of them"
     ingress.answer(1, 102.0)
@@ -178,12 +179,12 @@ def test_a_failed_batch_is_sent_again_before_later_events(ingress: Forwarders) -
 
 
 def test_an_urgent_event_is_sent_at_once_with_those_before_it(ingress: Forwarders) -> None:
+    before = time.monotonic()
     ingress.events.add(PinAnswered(True, "first"))
-    ingress.events.flush_if_due(100.0)
+    assert ingress.events.due_at >= before + FLUSH_S
     ingress.events.add(PinAnswered(True, "second"), urgent=True)
-    ingress.events.flush_if_due(100.0)
-    ingress.forwarded(1)
-    assert len(ingress.calls[0][1][0]) == 2
+    assert ingress.events.due_at <= before
+    assert len(ingress.flushed(100.0, 1)) == 2
 
 
 def test_the_oldest_events_are_dropped_if_there_are_too_many(ingress: Forwarders) -> None:
