@@ -277,7 +277,7 @@ class CallHandler:
             self._request_releases()
 
     def _start_outside_work(self, now: float) -> None:
-        """Carry out the effects on the store, on connections and on linked files."""
+        """Carry out the effects on the store and on connections."""
         effects = self._effects
         self._outside.writer.write(_taken(effects.writes), _taken(effects.fallbacks))
         if effects.watches:
