@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from ray_sched.client.calls.headers import Headers
+from ray_sched.client import mocked_clocks
 from ray_sched.client.calls.pending_block import BlockMaker, BlockVersions, CallTarget, PendingBlock
 from ray_sched.client.calls.pending_call import Mode, PendingCall
 from ray_sched.client.calls.renewal import Register
@@ -37,17 +38,24 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name
 
+MAX_CACHED_HEADERS: Final = 1024
+"""Most calls share their header with others, so it is serialized only once."""
 _ENQUEUE: Final = Mode(wants_result=False, blocks_caller=True)
 
 
 class CallMaker:
-    """Builds the calls of one client. Thread-safe."""
+    """Builds the calls of one client. Thread-safe. `in_each_header` has the fields that all calls have."""
 
-    def __init__(self, client: ClientSide, peer: Peer, headers: Headers, submitter: Submitter) -> None:
+    def __init__(
+        self, client: ClientSide, peer: Peer, in_each_header: pb.CallHeader, submitter: Submitter
+    ) -> None:
         self._program = client.program
         self._numbers = client.numbers
+        self._shows_prints = client.shows_prints
         self._peer = peer
-        self._headers = headers
+        self._in_each_header = in_each_header
+        self._cached_header = lru_cache(maxsize=MAX_CACHED_HEADERS)(self._build_header)
+        self._connection = submitter.channel.connection
         self._submitter = submitter
         self._links = submitter.futures.links
         self._files = submitter.files
@@ -91,7 +99,7 @@ class CallMaker:
             future.code = needs.code
             if needs.needed and target_for is not None and (target := target_for(needs.needed)):
                 name, function, register = target
-        header = self._headers.of(name, False, options, consistency, function)
+        header = self._header(name, False, options, consistency, function)
         call = PendingCall(future, header, b"", timeout_s, register)
         if response_key:
             future.has_own_result = self._sends_own_result(consistency)
@@ -123,7 +131,7 @@ class CallMaker:
         prefix = self._prefix(options)
         of_block = pb.CallHeader(chunk_size=chunk_size).SerializeToString()
         first = CallTarget(name, function, register)
-        latest = first, self._headers.of(name, False, options, consistency, function) + of_block
+        latest = first, self._header(name, False, options, consistency, function) + of_block
         names_code = versions is not None and self.may_name_code(options)
         context = self._submitter.context()
 
@@ -137,7 +145,7 @@ class CallMaker:
             if (target := versions.target_for(code)) is versions.latest and target is not latest[0]:
                 latest = (
                     target,
-                    self._headers.of(target.name, False, options, consistency, target.body) + of_block,
+                    self._header(target.name, False, options, consistency, target.body) + of_block,
                 )
             return target
 
@@ -159,7 +167,7 @@ class CallMaker:
                 if not may_refer(arguments):
                     return arguments
             future = new_future(f"{prefix}-{next(self._numbers)}")
-            alone = self._headers.of(target.name, False, options, consistency, target.body)
+            alone = self._header(target.name, False, options, consistency, target.body)
             call = PendingCall(future, alone, b"", timeout_s, target.register)
             call.dependencies = needs
             return partial(self._submitter.submit, call, given, options)
@@ -177,7 +185,7 @@ class CallMaker:
         def include(code: ReachedCode) -> bool:
             return names_code and target_for(code) is latest[0]
 
-        return BlockMaker(pack, send, self._submitter.channel.connection.call_later, include)
+        return BlockMaker(pack, send, self._connection.call_later, include)
 
     def call_dag(
         self,
@@ -199,7 +207,7 @@ class CallMaker:
         `check_code` gets the code in the arguments, and may raise an error to prevent the call.
         """
         future = self._future(_dag_named(check_name("a DAG", name)), output_key, options)
-        header = self._headers.of(name, True, options, consistency, b"")
+        header = self._header(name, True, options, consistency, b"")
         call = PendingCall(future, header, b"", timeout_s, register)
         if output_key or client_id:
             future.has_own_result = is_own = self._sends_own_result(consistency)
@@ -234,7 +242,7 @@ class CallMaker:
         is_dag = isinstance(message, cb.DagCall)
         what = f"{'DAG' if is_dag else 'function'} {title(message.name)!r}"
         future = self._future(what, "", options, f"{owner}-" if owner else "")
-        header = self._headers.of(message.name, is_dag, options, "normal", b"")
+        header = self._header(message.name, is_dag, options, "normal", b"")
         call = PendingCall(future, header, b"", timeout_s, None)
         # The result is always read. So a file is worth its cost only from `FAR_STAY_BYTES` on.
         call.change_header(
@@ -269,6 +277,50 @@ class CallMaker:
         id = f"{self._prefix(options)}-{infix}{next(self._numbers)}"
         return Future(what, id, key or (id if self._peer.stores_results else None), *self._links)
 
+    def _header(self, name: str, is_dag: bool, options: Options, consistency: str, function: bytes) -> bytes:
+        """Return a serialized `CallHeader`. Raises BadMessageError."""
+        # A note is for one call, and may be large. The meaning of `at` depends on the clock of a test.
+        build = self._build_header if options.note or options.at else self._cached_header
+        return build(
+            name,
+            is_dag,
+            None if options is DEFAULTS else options,  # the hash of options takes time
+            consistency,
+            function,
+            self._connection.reply_to,
+            self._files.origin,
+            (logging.root.level or 1) if self._shows_prints else 0,
+            nesting.outer_call(),
+        )
+
+    def _build_header(
+        self, name: str, is_dag: bool, options: Options | None, consistency: str, function: bytes,
+        reply_to: str, origin: str, prints: int, outer: nesting.OuterCall | None,
+    ) -> bytes:  # fmt: skip
+        options = options or DEFAULTS
+        self._peer.check_options(name, options)
+        header = pb.CallHeader(
+            is_dag=is_dag,
+            note=options.note,
+            queue=options.queue,
+            database=options.database,
+            function=function,
+            consistency=check_consistency(consistency),
+            reply_to=reply_to,
+            origin=origin,
+            prints=prints,
+        )
+        if outer is not None:
+            header.depth = outer.depth + 1
+            if not options.detached:
+                header.outer.MergeFrom(pb.OuterCall(ip=outer.ip, tid=outer.tid, priority=outer.priority))
+                header.outer.releases.extend(outer.releases)
+        header.MergeFrom(options.header(name))
+        header.MergeFrom(self._in_each_header)
+        if options.at:
+            mocked_clocks.adjust_start(header.options, self._connection.host)
+        return header.SerializeToString()
+
     # --- jobs ---
 
     def program_of_jobs(self) -> str:
@@ -285,9 +337,7 @@ class CallMaker:
         `call_function`.
         """
         future: Future[Any] = Future(_function_named(name), id, None, *self._links)
-        call = PendingCall(
-            future, self._headers.of(name, False, options, "normal", b""), b"", timeout_s, None
-        )
+        call = PendingCall(future, self._header(name, False, options, "normal", b""), b"", timeout_s, None)
         call.dependencies = ArgumentDependencies()
         call.mode = Mode(wants_result=False)
         shares = self._files.may_use_files(options, False)

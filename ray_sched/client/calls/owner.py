@@ -32,7 +32,6 @@ from ray_sched.client.calls.answer_reader import AnswerReader
 from ray_sched.client.calls.call_maker import CallMaker
 from ray_sched.client.calls.channel import Channel, Events
 from ray_sched.client.calls.futures import Futures
-from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.calls.sender import Sender
 from ray_sched.client.calls.shutdown import ClientShutdown
@@ -131,8 +130,7 @@ class Calls:
             stay_bytes=LARGE_BYTES if is_near else peer.far_stay_bytes,
             may_move=self._may_move,
         )
-        headers = Headers(contact, files, in_each_header, client.shows_prints)
-        self.maker = CallMaker(client, peer, headers, self.submitter)
+        self.maker = CallMaker(client, peer, in_each_header, self.submitter)
 
     def _on_new_stream(self) -> None:
         """Resynchronize pending calls with the scheduler, which may have restarted and lost messages."""
