@@ -89,12 +89,13 @@ class ExecutorActor:
 
     def _prepare_for_functions(self) -> None:
         from ray_sched.code import process_objects
-        from ray_sched.executor.run import event_loop
+        from ray_sched.executor.run import event_loop, invocation
 
         process_objects.watch()
         if self._owns_process:  # the import patches `multiprocessing`
             from ray_sched.executor.process import child_processes, memory_guard
 
+            os.register_at_fork(after_in_child=invocation.mark_as_child)
             child_processes.prepare()
             event_loop.create_loops_on_demand()
             folder = runtime_folder(self._config.executor.runtime_dir)

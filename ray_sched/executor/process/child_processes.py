@@ -26,7 +26,6 @@ from types import FrameType, FunctionType
 from typing import Any, ClassVar, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from ray_sched.executor.process import forks
 from ray_sched.serialization.pickler import Pickler
 from ray_sched.wire.process_sockets import visit_sockets
 
@@ -59,7 +58,6 @@ def prepare() -> None:
             inherited.close()
 
     def in_child() -> None:
-        forks.mark_as_child()
         if forking.is_executor:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             visit_sockets(close_if_of_executor)

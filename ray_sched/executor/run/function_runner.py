@@ -29,7 +29,6 @@ from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.process import call_changes
 from ray_sched.executor.process.call_settings import CallCores
-from ray_sched.executor.process.forks import end_if_child
 from ray_sched.executor.process.thread_settings import take_changes
 from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.event_loop import explain_other_loop
@@ -43,6 +42,7 @@ from ray_sched.executor.run.invocation import (
     WholeTuple,
     call,
     call_batch,
+    end_if_child,
     served_of,
 )
 from ray_sched.executor.run.missing_keys import KeysMissingError

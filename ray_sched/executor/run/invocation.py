@@ -6,6 +6,9 @@ Functions without a library argument (`is_plain`) get and return tuples as they 
 
 from __future__ import annotations
 
+import os
+import sys
+import traceback
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -13,7 +16,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from ray_sched.code.served import Served, results_of_batch
 from ray_sched.errors import BadMessageError
-from ray_sched.executor.process.forks import end_if_child
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
@@ -23,6 +25,8 @@ UNFINISHED: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType)
 """What generators and async functions return."""
 MAX_RESULT_BYTES: Final = MAX_VALUE_BYTES - 2**22
 """The Ingress and clients close the connection if a message is larger."""
+
+_is_child = False
 
 
 class StoppedError(Exception):
@@ -135,6 +139,32 @@ def call_batch(
             else:
                 results[position] = WholeTuple(result) if served and type(result) is tuple else result
     return results
+
+
+def mark_as_child() -> None:
+    """Note that this process is a fork of an executor."""
+    global _is_child
+    _is_child = True
+
+
+def end_if_child(error: BaseException | None = None) -> None:
+    """In a fork of an executor, exit as a program does that ends with this error. Otherwise do nothing.
+
+    A child of `os.fork` may return from the function, or raise an error. It would then go on as a second
+    executor, and repeat the calls that wait.
+    """
+    if not _is_child:
+        return
+    status = 0 if error is None else 1
+    try:
+        if isinstance(error, SystemExit) and isinstance(error.code, int | None):
+            status = error.code or 0
+        elif error is not None:
+            traceback.print_exception(error)
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(status & 0xFF)
 
 
 def _of_dag(function: Callable[..., Any], library: object, rows: Sequence[Sequence[Any]]) -> list[Any]:
