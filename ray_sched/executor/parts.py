@@ -89,12 +89,7 @@ class Components(ExecutorBase):
         self.release = release
         self._closing = threading.Lock()
         try:
-            self.receiver = Receiver(
-                self,
-                self._begin,
-                lambda body, kind: self.reports.on_message(body, kind, self.events.queued.extend),
-                lambda channel: self.reports.on_broken(channel),  # noqa: PLW0108 (it does not exist yet)
-            )
+            self.receiver = Receiver(self, self._begin)
             # Only now: the process that has the ports owns the files.
             self.unfinished = PendingRecords(journal_path, Destination)
             """The calls of Cloudburst's protocol."""
@@ -109,6 +104,7 @@ class Components(ExecutorBase):
         self.reports = Reports(
             self, journal, on_channel=self.receiver.add_channel, replaces_process=has_ended
         )
+        self.receiver.reports = self.reports
         self.blobs = MachineBlobs(self, self.reports.kept)
         self.reports.origin, self.reports.on_blob_orders = self.blobs.origin, self.blobs.carry_out
         self.prints = Prints(self.reports, self.place)

@@ -25,6 +25,7 @@ from ray_sched.core.runs.events import (
 from ray_sched.core.runs.requests import CloudburstRequest
 from ray_sched.errors import BadMessageError
 from ray_sched.executor.base import ExecutorBase
+from ray_sched.executor.io.reports import Reports
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
@@ -53,28 +54,20 @@ class Receiver:
     Only one thread receives at a time. The socket of user messages has a lock of its own, because functions
     also read it.
 
-    Args:
-        begin: Adds a call of the Cloudburst protocol to the file of unfinished calls, and returns its number.
-        on_typed: Gets native messages, and their types.
-        on_broken: Gets a local channel that has ended, and has to close it.
+    `begin` adds a call of the Cloudburst protocol to the file of unfinished calls, and returns its number.
 
     Raises PortTakenError or ConfigError if a port cannot be bound.
     """
 
-    def __init__(
-        self,
-        base: ExecutorBase,
-        begin: Callable[[Destination], int],
-        on_typed: Callable[[bytes, bytes], None],
-        on_broken: Callable[[LocalChannel], None],
-    ) -> None:
+    reports: Reports
+    """Gets the native messages. It needs the files, which belong to the process that has bound the ports."""
+
+    def __init__(self, base: ExecutorBase, begin: Callable[[Destination], int]) -> None:
         layout, constants = base.config.ports, base.config.constants
         max_message_bytes = 2 * base.config.scheduler.max_message_bytes
         self.bad_messages = 0
         self._max_name_bytes = constants.max_name_bytes
         self._begin = begin
-        self._on_typed = on_typed
-        self._on_broken = on_broken
         self._emit = base.events.add
         self._warnings = RateLimitedWarnings(logger)
         self._receiving = threading.Lock()
@@ -241,7 +234,7 @@ class Receiver:
         received = channel.received
         if not (received or channel.read()):
             self._readiness.remove_stream(channel)
-            self._on_broken(channel)
+            self.reports.on_broken(channel)
         try:
             while received and self._take(channel, received.popleft()):
                 pass
@@ -278,7 +271,7 @@ class Receiver:
     def _handle(self, socket: Any, parts: list[bytes]) -> None:
         try:
             if len(parts) == 2 and (type(socket) is LocalChannel or self._takers[socket] == self._on_call):
-                self._on_typed(*parts)
+                self.reports.on_message(*parts)
             elif len(parts) == 1:
                 self._takers[socket](parts[0])
             else:

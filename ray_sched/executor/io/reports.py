@@ -82,6 +82,7 @@ class Reports:
         config, now = base.config, time.monotonic()
         self.utilization = Utilization(now)
         self._load = base.load
+        self._events = base.events.queued
         self.open_runs: Callable[[], int] = lambda: 0
         """Returns how many calls run here or are ready to run."""
         self.sharing: SchedulerTurns | None = None
@@ -197,12 +198,12 @@ class Reports:
             }
         channel.close()
 
-    def on_message(self, body: bytes, message_type: bytes, emit: Callable[[list[RunRequest]], None]) -> None:
-        """Take in a message from an Ingress, and `emit` its new requests. Raises BadMessageError."""
+    def on_message(self, body: bytes, message_type: bytes) -> None:
+        """Take in a message from an Ingress, and queue its new requests. Raises BadMessageError."""
         with self._lock:
             if message_type == message_types.RUN:
                 run = parse(pb.Run, body)
-                emit(self.outcomes.on_run(run, time.monotonic()))
+                self._events.extend(self.outcomes.on_run(run, time.monotonic()))
                 if self.sharing is not None and run.ids and self.sharing.on_run(run.session):
                     self.outcomes.has_news = True
                 if self.outcomes.has_news and not run.ids:

@@ -49,9 +49,8 @@ class Fixture:
         config = Config().replace(layout="wide", **limits, **{"constants.max_name_bytes": 100})
         base = Mock(config=config, context=self.context, ip=IP, tid=TID, inbox=self.inbox, authenticator=None)
         base.events.add = self.emit
-        self.receiver = Receiver(
-            base, self.note, lambda *parts: self.typed.append(parts), lambda channel: channel.close()
-        )
+        self.receiver = Receiver(base, self.note)
+        self.receiver.reports = Mock(on_message=lambda *parts: self.typed.append(parts))
 
     def emit(self, event: Event) -> None:
         self.events.append(event)
