@@ -24,6 +24,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -89,13 +90,15 @@ class AbandonedError(MovedError):
     """The client has given up a lost scheduler before a request had its reply."""
 
 
-class _Request(NamedTuple):
+@dataclass(slots=True)
+class _Request:
     """A request without a reply."""
 
     on_reply: OnReply
     port: int
     what: str
     timeout_s: float
+    deadline: float
 
 
 class _Subscriber(NamedTuple):
@@ -240,8 +243,7 @@ class Connection:
             if self.is_closed:
                 raise NotRunningError(f"{what}: the client is closed: connect again")
             number = next(self._numbers)
-            self._requests[number] = _Request(on_reply, port, what, timeout_s)
-            self._deadlines.add(number, deadline)
+            self._requests[number] = _Request(on_reply, port, what, timeout_s, deadline)
             frames = [number.to_bytes(8, "little"), b"", *parts]
             to = self._ports.get(port) or self._sockets.connect(self.group_address, port)
             if to.unsent or not to.send(frames):  # it must not overtake the unsent ones
@@ -576,7 +578,7 @@ class Connection:
             if (port := self._ports.get(request.port)) is not None and number in port.unsent:
                 if self._link is not None and self._link.is_open:  # many others are being sent before it
                     self._requests[number] = request
-                    self._deadlines.add(number, time.monotonic() + request.timeout_s)
+                    request.deadline = time.monotonic() + request.timeout_s
                     return
                 del port.unsent[number]
             self.timeouts += 1

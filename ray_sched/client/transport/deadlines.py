@@ -20,8 +20,8 @@ PRECISION_S: Final = 0.05
 
 
 class _Timed(Protocol):
-    @property
-    def timeout_s(self) -> float: ...
+    timeout_s: float
+    deadline: float
 
 
 class Deadlines:
@@ -32,8 +32,6 @@ class Deadlines:
 
     def __init__(self, requests: Mapping[int, _Timed]) -> None:
         self._requests = requests
-        self._deadlines: dict[int, float] = {}
-        """By number. Those of answered requests stay until the next `take_expired`."""
         self._heard: list[tuple[int, float]] = []
         """The first request for which a sign of life counts, and its time. Both ascend."""
 
@@ -41,9 +39,6 @@ class Deadlines:
     def heard_at(self) -> float:
         """When the latest sign of life came, to within `PRECISION_S`."""
         return max((at for _, at in self._heard[-1:]), default=-math.inf)
-
-    def add(self, number: int, deadline: float) -> None:
-        self._deadlines[number] = deadline
 
     def on_heard(self, first: int, now: float) -> None:
         """Note a sign of life for the requests from the number `first` on."""
@@ -56,15 +51,13 @@ class Deadlines:
         del heard[: max(0, self._signs_for(next(iter(self._requests))) - 1)]
 
     def take_expired(self, now: float) -> Iterator[int]:
-        """Yield the numbers of the requests whose time is over."""
-        known = self._deadlines
-        self._deadlines = {number: known[number] for number in self._requests if number in known}
-        for number in [number for number, deadline in self._deadlines.items() if deadline <= now]:
-            signs = self._signs_for(number)
-            if signs and now < (later := self._heard[signs - 1][1] + self._requests[number].timeout_s):
-                self._deadlines[number] = later
+        """Yield the numbers of the requests whose time is over, each only once."""
+        for number in [number for number, request in self._requests.items() if request.deadline <= now]:
+            request, signs = self._requests[number], self._signs_for(number)
+            if signs and now < (later := self._heard[signs - 1][1] + request.timeout_s):
+                request.deadline = later
             else:
-                del self._deadlines[number]
+                request.deadline = math.inf
                 yield number
 
     def _signs_for(self, number: int) -> int:

@@ -10,11 +10,10 @@ TIMEOUT_S = 5.0
 
 
 def sent_at_once(number: int) -> tuple[dict[int, SimpleNamespace], Deadlines]:
-    requests = dict.fromkeys(range(1, number + 1), SimpleNamespace(timeout_s=TIMEOUT_S))
-    deadlines = Deadlines(requests)
-    for each in requests:
-        deadlines.add(each, TIMEOUT_S)
-    return requests, deadlines
+    requests = {
+        each: SimpleNamespace(timeout_s=TIMEOUT_S, deadline=TIMEOUT_S) for each in range(1, number + 1)
+    }
+    return requests, Deadlines(requests)
 
 
 def test_no_request_of_a_burst_times_out_while_the_scheduler_answers_earlier_ones() -> None:
