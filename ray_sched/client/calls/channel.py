@@ -72,17 +72,11 @@ class Channel:
         )
         self.connection = connection
         self.table = table
-        self._events = events
 
     @property
     def reply_to(self) -> str:
         """The address to which the scheduler sends results."""
         return self.connection.reply_to
-
-    def send(self, call: PendingCall) -> None:
-        """Send a call now or soon. Raises NotRunningError."""
-        self.batches.add(call, len(self.table.sent))
-        self.answers.on_sent(call.sent_at)
 
     def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
         """Let the scheduler cancel calls; return whether one of them was waiting.

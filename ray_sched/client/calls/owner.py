@@ -1,6 +1,6 @@
 """`Calls` builds the parts that handle a client's calls, and connects them. The rules are in the parts.
 
-A call goes out through `maker`, `submitter`, `sender` and `channel`. It stays in `table` until
+A call goes out through `maker`, `submitter`, `sender` and `channel.batches`. It stays in `table` until
 `reader` ends its future.
 
 | part | subject |

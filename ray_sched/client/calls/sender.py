@@ -110,7 +110,8 @@ class Sender:
             return
         table.sent[future.id] = call  # before the send, because the answer may come at once
         try:
-            self.channel.send(call)
+            self.channel.batches.add(call, len(table.sent))
+            self.channel.answers.on_sent(call.sent_at)
         except BaseException:
             table.sent.pop(future.id, None)
             raise

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from ray_sched.client.calls.answer_stream import AnswerStream
+from ray_sched.client.calls.batches import Batches
 from ray_sched.client.calls.channel import Channel, Events
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls, event_of
 from ray_sched.client.options import Options
@@ -88,11 +89,36 @@ class _NoAnswers(AnswerStream):
         """Do nothing: a confirmation would crash a Cloudburst scheduler."""
 
 
-class CloudburstChannel(Channel):
-    """A Cloudburst scheduler takes one call in each request, and then forgets it.
+class _SingleCalls(Batches):
+    """A Cloudburst scheduler takes one call in each request. The result will be in the store."""
 
-    Results are in the store.
-    """
+    def __init__(self, connection: Connection, events: Events) -> None:
+        super().__init__(connection, events.on_refused, is_for_server=False)
+        self._on_stored = events.on_stored
+
+    def add(self, call: PendingCall, in_flight: int) -> None:
+        header, what = header_of(call.header), f"call {call.future.what}"
+        key = call.future.key or call.future.id
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            try:
+                response_in(reply, what)
+            except RaySchedError:
+                if call.apply(event_of(reply)):
+                    self._on_refused(call, reply)
+            else:
+                call.apply("accept")
+                self._on_stored(call, key)
+
+        if header.is_dag:
+            port, body = ports.DAG_CALL, cloudburst_messages.dag_call(header, key, call.arguments)
+        else:
+            port, body = ports.FUNCTION_CALL, cloudburst_messages.function_call(header, key, call.arguments)
+        self._connection.send_request(port, [body], what, call.timeout_s, on_reply)
+
+
+class CloudburstChannel(Channel):
+    """A Cloudburst scheduler forgets a call once it has passed it on."""
 
     stream_type = _NoAnswers
     can_cancel = False
@@ -102,31 +128,11 @@ class CloudburstChannel(Channel):
         is_for_server: bool,
     ) -> None:  # fmt: skip
         super().__init__(connection, table, events, "", reports=False, is_for_server=is_for_server)
+        self.batches = _SingleCalls(connection, events)
 
     @property
     def reply_to(self) -> str:
         return ""
-
-    def send(self, call: PendingCall) -> None:
-        header, what = header_of(call.header), f"call {call.future.what}"
-        key = call.future.key or call.future.id
-
-        def on_reply(reply: list[bytes] | RaySchedError) -> None:
-            try:
-                response_in(reply, what)
-            except RaySchedError:
-                if call.apply(event_of(reply)):
-                    self._events.on_refused(call, reply)
-            else:
-                call.apply("accept")
-                self._events.on_stored(call, key)
-
-        if header.is_dag:
-            port, body = ports.DAG_CALL, cloudburst_messages.dag_call(header, key, call.arguments)
-        else:
-            port, body = ports.FUNCTION_CALL, cloudburst_messages.function_call(header, key, call.arguments)
-        self.connection.send_request(port, [body], what, call.timeout_s, on_reply)
-        self.answers.on_sent(call.sent_at)
 
     def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
         raise BadMessageError("a Cloudburst scheduler cannot cancel calls")
