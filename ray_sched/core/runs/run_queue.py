@@ -192,21 +192,13 @@ class ExecutorQueue:
             case Tick():
                 return list(self._expire(now))
 
-    def next_alike(self, request: RunRequest) -> Run | None:
-        """Take the next request off the queue if it has the same header."""
+    def next_alike(self, request: RunRequest) -> RunRequest | None:
+        """Take the next request off the queue if it has the same header. A cancelled one stays."""
         ready = self.ready
         if not ready or ready[0].header is not request.header:
             return None
-        if ready[0].batch is not None:
-            self._take_from_block()
-        return Run((ready.popleft(),), False) if ready[0].batch is None else None
-
-    def next_item(self, request: RunRequest) -> RunRequest | None:
-        """Take the next item of the same map off the queue. A cancelled item stays."""
-        ready = self.ready
-        if not ready or ready[0].header is not request.header:
-            return None
-        self._take_from_block()
+        if type(block := ready[0]) is RunBlock:
+            ready[0] = block.take()
         return ready.popleft() if ready[0].batch is None and not ready[0].is_cancelled else None
 
     def next_block(self, request: RunRequest) -> RunBlock | None:
@@ -214,11 +206,6 @@ class ExecutorQueue:
         if self.ready and type(block := self.ready[0]) is RunBlock:
             return block if block.header is request.header and block.owner is request.owner else None
         return None
-
-    def _take_from_block(self) -> None:
-        """Make a request of the next item, if that is in a block."""
-        if type(block := self.ready[0]) is RunBlock:
-            self.ready[0] = block.take()
 
     def is_overdue(self, running: RunRequest, now: float) -> bool:
         """Return whether the next request has waited too long behind one from the same Ingress.

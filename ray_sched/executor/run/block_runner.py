@@ -175,7 +175,7 @@ class BlockRunner:
         ):
             parts.queue.ready.popleft()
             return request
-        following = None if is_last else parts.queue.next_item(request)
+        following = None if is_last else parts.queue.next_alike(request)
         parts.reports.go_on(request, value, following)
         return following
 

@@ -458,7 +458,7 @@ class RunThread:
             is_last = not self._ready or is_long or needs_recycling
             if is_last or self._has_other_duty() or (following := self._queue.next_alike(first)) is None:
                 return True
-            run = following
+            run = Run((following,), False)
 
     def _has_other_duty(self) -> object:
         """Return whether the run thread has to do something else before it starts the next queued call."""

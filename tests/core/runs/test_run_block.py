@@ -64,7 +64,7 @@ def test_a_cancelled_item_becomes_a_request_of_its_own() -> None:
     executor = Executor()
     executor.outcomes.on_cancellation(pb.Cancellation(session=executor.session, run=3))
     assert executor.move_on() and not executor.move_on()
-    assert executor.queue.next_item(executor.request) is None
+    assert executor.queue.next_alike(executor.request) is None
     requests = [executor.queue.next_work().requests[0] for _ in range(3)]
     assert [(each.id, each.is_cancelled) for each in requests] == [
         ("id-3", True), ("id-4", False), ("id-5", False),
