@@ -324,9 +324,6 @@ class Jobs(StoredValues):
 
         Args:
             **filters: Count only the jobs that match these filters. See `jobs`.
-
-        Raises:
-            BadMessageError: The group's version does not support this.
         """
         wanted = Selection(**filters).message
         wanted.state = wanted.state or "failed"
@@ -369,7 +366,6 @@ class Jobs(StoredValues):
         Raises:
             RefusedError: There is no such job or schedule, the job is already due, or the schedule's
                 previous job has not finished.
-            BadMessageError: The group's version does not support this.
 
         Example:
             ```python
@@ -539,7 +535,6 @@ class Jobs(StoredValues):
 
         Raises:
             RefusedError: The name is unknown.
-            BadMessageError: The group's version does not support pausing.
         """
         self._job_requests().pause(check_name("a pause", name))
 

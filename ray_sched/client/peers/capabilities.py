@@ -23,15 +23,17 @@ Fetching each of them would take a round trip.
 
 
 class Feature(enum.Enum):
-    """A feature that not every scheduler has."""
+    """A feature that a Cloudburst scheduler lacks. The value says so, and what to do."""
 
-    APPS = enum.auto()
-    JOBS = enum.auto()
-    KEYWORDS = enum.auto()
-    KINDS = enum.auto()
-    SETTINGS = enum.auto()
-    """`batch_size` and `setup` of a function."""
-    STREAMS = enum.auto()
+    APPS = "does not support apps: use `ray-sched up`"
+    JOBS = "does not support jobs, schedules or limits: use `ray-sched up`"
+    KEYWORDS = "does not support keyword arguments"
+    KINDS = "supports no kind of executor except gpu"
+    SETTINGS = (
+        "supports neither batch_size nor setup; use DagFunction(batching=True), or a class "
+        "with a `run` method"
+    )
+    STREAMS = "does not support streams; a plain call returns all items"
 
 
 class Peer:
@@ -68,16 +70,13 @@ class Peer:
 
     # --- refusing what it lacks ---
 
-    def why_not(self, feature: Feature) -> str:
-        """Return why the scheduler lacks a feature, and what to do; "" if it has the feature."""
-        return ""
-
     def has(self, feature: Feature) -> bool:
-        return not self.why_not(feature)
+        return True
 
     def require(self, feature: Feature, what: str = "", error: type[RaySchedError] = BadMessageError) -> None:
         """Raise `error` if the scheduler lacks a feature. `what` names the call, function or DAG."""
-        if reason := self.why_not(feature):
+        if not self.has(feature):
+            reason = f"a Cloudburst scheduler {feature.value}"
             raise error(f"{what}: {reason}" if what else reason)
 
     def check_options(self, name: str, options: Options) -> None:

@@ -32,16 +32,6 @@ The client retries by itself. The scheduler has no queue to order, and keeps eve
 hint.
 """
 
-_CLOUDBURST_LACKS: Final = {
-    Feature.APPS: "does not support apps: use `ray-sched up`",
-    Feature.JOBS: "does not support jobs, schedules or limits: use `ray-sched up`",
-    Feature.KEYWORDS: "does not support keyword arguments",
-    Feature.KINDS: "supports no kind of executor except gpu",
-    Feature.SETTINGS: "supports neither batch_size nor setup; use DagFunction(batching=True), or a class "
-    "with a `run` method",
-    Feature.STREAMS: "does not support streams; a plain call returns all items",
-}
-
 
 def peer_of(about: str) -> Peer:
     """Return the peer for what a scheduler says about itself. A Cloudburst one says nothing."""
@@ -154,8 +144,8 @@ class CloudburstPeer(Peer):
     stores_results = True
     far_stay_bytes = 0
 
-    def why_not(self, feature: Feature) -> str:
-        return f"a Cloudburst scheduler {_CLOUDBURST_LACKS[feature]}"
+    def has(self, feature: Feature) -> bool:
+        return False
 
     def check_options(self, name: str, options: Options) -> None:
         if names := " or ".join(each for each in options.chosen() if each not in CLOUDBURST_OPTIONS):
