@@ -1,7 +1,7 @@
 """Sends what functions print and log to the Ingress for their callers, and keeps it for `ray-sched logs`.
 
-Each line is sent at once, because the process may end right after it. The Ingress also gets the lines and the
-arguments of each job, and keeps them if the job fails.
+Each line is sent at once, because the process may end right after it. The Ingress also gets the lines of each
+job, and keeps them if the job fails.
 
 A record of `logging` is sent with the lines that it has produced, so that the program can show either. The
 record is not sent if a handler here writes it elsewhere, such as to a file: the same handler in the program
@@ -186,12 +186,6 @@ class Prints:
         if level != self._level and level and self._level:
             self._level = level
             set_callers_log_level(level)
-
-    def note_arguments(self, request: RunRequest, shown: str) -> None:
-        """Keep a short form of a call's arguments, before its function runs."""
-        request.shown = shown
-        if request.header.is_for_job and shown and request.is_first:
-            self._reports.progress_later(request, cb.Progress(arguments=shown))
 
     def write(self, text: str) -> None:
         """Add text to the lines of the call for which this thread works."""

@@ -178,7 +178,7 @@ class FunctionRunner:
         with parts.unlocked:
             for request, each in zip(requests, prepared, strict=True):
                 if self.shows_arguments and not isinstance(each, Failed):
-                    parts.prints.note_arguments(request, in_short(function, *each, request.header.is_for_job))
+                    self._show_arguments(request, function, each)
             return call_batch(function, loaded.library, prepared, [each.header.as_json for each in requests])
 
     def _result_alone(self, request: RunRequest, running: RunningFunction) -> Any:
@@ -296,11 +296,16 @@ class FunctionRunner:
         """Return the result, a `Failed`, or a coroutine for the event loop."""
         arguments, keywords = given
         if not request.position and self.shows_arguments:  # those of the call, for a whole chain
-            self._parts.prints.note_arguments(
-                request, in_short(function, arguments, keywords, request.header.is_for_job)
-            )
+            self._show_arguments(request, function, given)
         result = call(function, library, arguments, keywords, request.header.as_json)
         return self.finished(request, result) if type(result) in UNFINISHED else result
+
+    def _show_arguments(self, request: RunRequest, function: Callable[..., Any], given: Arguments) -> None:
+        """Keep a preview of a call's arguments. The Ingress gets that of a job, in case the job fails."""
+        is_for_job = request.header.is_for_job
+        request.shown = in_short(function, given[0], given[1], is_for_job)
+        if is_for_job and request.shown and request.is_first:
+            self._parts.reports.progress_later(request, cb.Progress(arguments=request.shown))
 
     def finished(self, request: RunRequest, result: Any) -> Any:
         """Return what `_call` does, for a function that has returned a generator or a coroutine."""
