@@ -271,7 +271,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def _share_for_items(self, value: Any) -> Shared[Any] | None:
         """Upload a value that the items of a map have in common; return None if that is not possible."""
-        if self._connection.is_in_callback() or self._kvs.is_in_callback():  # these must not wait
+        if self._is_in_callback():
             return None
         with contextlib.suppress(RaySchedError):
             if self.count_executors().are_native:

@@ -141,6 +141,10 @@ class Session:
     def _connection(self) -> Connection:
         return self.router.member.connection
 
+    def _is_in_callback(self) -> bool:
+        """Return whether this thread receives for the client, and so must not wait for the store."""
+        return self._connection.is_in_callback() or self._kvs.is_in_callback()
+
     def _before_exit(self) -> None:
         """Run at a normal end of the program. Subclasses may still make calls here."""
 
@@ -194,8 +198,7 @@ class Session:
         if is_constant and self._is_registered(name):
             return
         body = message.body  # protobuf copies it each time
-        # Callbacks must not wait for the store.
-        is_in_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
+        is_in_callback = self._is_in_callback()
         is_large = len(body) > PART_BYTES and self.peer.takes_body_from_store and not is_in_callback
         is_archive = self.peer.needs_archive_in_store(name) and not is_in_callback
         if (is_large and is_constant) or is_archive:  # the scheduler would only store it
@@ -221,7 +224,7 @@ class Session:
         """Internal: start a renewal if the store has lost code that `register_message` would skip."""
         names = {name for message in messages for name in (message.name, message.program)}
         keys, now = [FUNCTIONS + name for name in names if self._is_registered(name)], time.monotonic()
-        if not keys or self._connection.is_in_callback() or self._kvs.is_in_callback():
+        if not keys or self._is_in_callback():
             return
         with contextlib.suppress(TimedOutError):
             if len(self._kvs.existing(keys)) < len(keys):
@@ -236,7 +239,7 @@ class Session:
         """Upload a large variable, unless that was done a short time ago."""
         if self._is_registered(piece.name):
             return
-        if self._connection.is_in_callback() or self._kvs.is_in_callback():
+        if self._is_in_callback():
             self.register_message(cb.Function(name=piece.name, body=piece.content, expires=True))
         else:  # without a message, which would copy it
             known = self.router.renewals.number, piece.name
@@ -396,8 +399,7 @@ class Session:
         FunctionNotFoundError, NotRunningError.
         """
         now = time.monotonic()
-        is_in_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
-        if now < self._found_at.get(name, -RESTART_S) + RESTART_S or is_in_callback:
+        if now < self._found_at.get(name, -RESTART_S) + RESTART_S or self._is_in_callback():
             return
         try:
             exists = self._kvs.existing([FUNCTIONS + name])

@@ -272,7 +272,7 @@ class FunctionMaker(Session):
         """Replace the options that a decorator has given the earlier function of this name."""
         if not self.peer.has(Feature.SETTINGS):  # the scheduler reads none
             return
-        if self._connection.is_in_callback() or self._kvs.is_in_callback():  # these must not wait
+        if self._is_in_callback():
             self._kvs.put_bytes_future(OF_FUNCTIONS + name, options)
         elif options or self._kvs.get_bytes(OF_FUNCTIONS + name):
             self._kvs.put_bytes(OF_FUNCTIONS + name, options)
