@@ -29,7 +29,7 @@ import ray_sched
 from benchmarks import nodes
 from benchmarks.bench import Check, Result, is_chosen
 from benchmarks.machines import HEAD, LACKING, are_possible
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 
 NAME: Final = "broadcast"
 NODES: Final = 5

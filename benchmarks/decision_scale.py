@@ -21,7 +21,7 @@ from ray_sched.core.executors.executor import Address, Status
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.scheduling.policies import load_policy
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import to_value
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -18,7 +18,7 @@ from benchmarks.bench import Check, Result, is_chosen
 from benchmarks.cpu_time import cpu_and_wall_s
 from benchmarks.scheduler import Scheduler
 from ray_sched.client.client import Client
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 
 NAME: Final = "large values"
 IP: Final = "127.0.6.42"

@@ -7,7 +7,7 @@ import pickle
 import uuid
 from typing import Final
 
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 

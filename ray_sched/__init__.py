@@ -14,9 +14,9 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
+from ray_sched.code.import_log import ImportLog as _ImportLog
 from ray_sched.errors import *  # noqa: F403
-from ray_sched.import_log import ImportLog as _ImportLog
-from ray_sched.moved import FormerNames as _FormerNames
+from ray_sched.serialization.moved import FormerNames as _FormerNames
 
 sys.meta_path[:0] = _FormerNames(), _ImportLog()
 
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
     from ray_sched.cluster.launch.own_group import start as start
     from ray_sched.cluster.lookup import get_scheduler as get_scheduler
     from ray_sched.config import Config as Config
-    from ray_sched.reference import CloudburstReference as CloudburstReference
     from ray_sched.runtime.current_call import CurrentCall as CurrentCall
     from ray_sched.runtime.current_call import Progress as Progress
     from ray_sched.runtime.current_call import current_call as current_call
     from ray_sched.runtime.nesting import library as library
+    from ray_sched.serialization.reference import CloudburstReference as CloudburstReference
 
     __version__: str
 else:  # type checkers would accept any name

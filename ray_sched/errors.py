@@ -145,7 +145,9 @@ class Retry(RaySchedError):
     after_s: float | None = None
 
     def __init__(self, reason: str = "", *, after_s: float | None = None) -> None:
-        from ray_sched.plain_numbers import plain_number  # `import ray_sched` loads as little as it can
+        from ray_sched.basics.plain_numbers import (
+            plain_number,  # `import ray_sched` loads as little as it can
+        )
 
         after_s = plain_number(after_s)
         is_number = isinstance(after_s, (int, float)) and not isinstance(after_s, bool)
@@ -162,7 +164,7 @@ class HttpError(RaySchedError):
     """
 
     def __init__(self, status: int, detail: str = "") -> None:
-        from ray_sched.plain_numbers import plain_number
+        from ray_sched.basics.plain_numbers import plain_number
 
         if not isinstance(plain_number(status), int) or not 400 <= status <= 599:
             raise InvalidArgumentError(f"status must be an integer from 400 to 599, got {status!r}")

@@ -38,11 +38,11 @@ from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.cluster.launch.processes import raise_file_limit
 from ray_sched.cluster.local_mode import LAST_VERSION as LAST_VERSION
 from ray_sched.cluster.local_mode import RayLocalRuntime, ThreadRuntime
-from ray_sched.code.served import forget_setups
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
 from ray_sched.journal.runtime_folder import remove_files, runtime_folder
 from ray_sched.runtime import nesting
+from ray_sched.runtime.served import forget_setups
 from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import FIRST_PLACED
 from ray_sched.wire.process_sockets import visit_sockets

@@ -12,6 +12,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Any, Final
 
 from ray_sched import local
+from ray_sched.basics.sleeping import sleep
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.client import connecting
 from ray_sched.client.client import Client
@@ -29,7 +30,6 @@ from ray_sched.kvs import key_watch
 from ray_sched.runtime import nesting, placeholders
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization.values import from_value, loads
-from ray_sched.sleeping import sleep
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
 

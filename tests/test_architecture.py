@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import ray_sched
-from ray_sched.moved import MOVED
+from ray_sched.serialization.moved import MOVED
 
 ROOT = Path(ray_sched.__file__).parent
 LAYERS = (
@@ -25,13 +25,17 @@ LAYERS = (
     {"scheduler", "executor"},
     {"ingress", "relay"},
     {"cluster"},
-    {"client", "inside_ray"},
-    {"anna_client", "code", "runtime"},
+    {"client"},
+    {"releases"},
+    {"code"},
+    {"signatures"},
+    {"runtime"},
     {"kvs", "observe", "sim"},
     {"core"},
-    {"blobs", "serialization", "journal", "config", "pickling", "policy", "reference"},
+    {"blobs", "serialization", "journal", "config", "policy"},
     {"wire"},
-    {"asyncio_internals", "errors", "import_log", "moved", "plain_numbers", "sleeping"},
+    {"errors"},
+    {"basics"},
 )
 """A folder, or a module beside the folders, may import from its own layer and from those below."""
 CORE_LAYERS = (
@@ -82,7 +86,7 @@ def test_no_folder_imports_one_above_it() -> None:
         for name in imports(file)
         if name.startswith("ray_sched.") and layer_of.get(name.split(".")[1], 99) < layer_of.get(package, 0)
     }
-    assert upward == {("inside_ray", "cluster")}  # only in programs that use Ray themselves
+    assert upward == {("client", "cluster")}  # only in programs that use Ray themselves
 
 
 def test_a_part_of_the_core_imports_only_lower_ones() -> None:

@@ -16,14 +16,14 @@ ROOT = Path(ray_sched.__file__).parent
 SINGLE_USERS = {
     "client/graphs/files.py": {"_zmode"},  # zarr
     "code/captured.py": {"_abc_impl"},  # abc
-    "code/core_schemas.py": {"_is_protocol", "_types_namespace"},  # typing, pydantic
+    "signatures/core_schemas.py": {"_is_protocol", "_types_namespace"},  # typing, pydantic
     "code/process_objects.py": {"_inst", "_rand"},  # random, numpy
     "executor/code/release_finder.py": {"_frozen_importlib_external", "_NamespaceLoader"},  # importlib
     "executor/process/child_processes.py": {"_extra_reducers"},  # multiprocessing
     "executor/process/environment.py": {"_Environ", "_collections_abc", "_data", "_initializing"},  # os
     "executor/process/leftovers.py": {"_cleanup"},  # subprocess
     "executor/run/previews.py": {"_meta"},  # Django, which documents it
-    "anna_client.py": {"_deserialize"},  # anna
+    "kvs/anna_client.py": {"_deserialize"},  # anna
     "runtime/spans.py": {"_TRACER_PROVIDER"},  # opentelemetry
     "serialization/pickler.py": {"_local"},  # pathlib
     "wire/authentication.py": {"_socket"},  # socket

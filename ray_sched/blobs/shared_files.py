@@ -40,10 +40,9 @@ with contextlib.suppress(ImportError):  # Windows has no `fcntl`, and no shared 
 
 from blake3 import blake3
 
-from ray_sched import pickling
 from ray_sched.blobs.kept_mappings import kept_mappings
 from ray_sched.blobs.shared_memory import shared_folder
-from ray_sched.serialization import arrays, unpickling
+from ray_sched.serialization import arrays, pickling, unpickling
 
 LARGE_BYTES: Final = arrays.LARGE_BYTES
 ALIGNMENT: Final = 64

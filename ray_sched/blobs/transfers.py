@@ -34,10 +34,10 @@ import zmq
 # imported now, so that this happens after the exit handlers of clients, during which a server still sends.
 import zmq.utils.garbage
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.copies import SPREAD_BYTES, Copy, Source, Trees
 from ray_sched.errors import BadMessageError
-from ray_sched.sleeping import sleep
 from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_EXECUTORS

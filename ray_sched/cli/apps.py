@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ray_sched.cli.common import connect_to, host_option, keys_option, print_lines
-from ray_sched.code.requirements import read_requirements
 from ray_sched.config.sizes import bytes_in
 from ray_sched.errors import BadMessageError, DeployError
+from ray_sched.releases.requirements import read_requirements
 from ray_sched.wire.sizes import MAX_CALL_THREADS
 
 if TYPE_CHECKING:
     from ray_sched.client.client import Client
-    from ray_sched.code.project import Project
+    from ray_sched.releases.project import Project
 
 
 def _executors(context: object, option: object, text: str) -> tuple[int, int | None]:
@@ -80,7 +80,7 @@ def _environment(files: Sequence[Path], given: Sequence[str]) -> dict[str, str]:
 
 
 def _project(modules: Sequence[str], env: dict[str, str], options: dict[str, Any]) -> Project:
-    from ray_sched.code.project import project_of
+    from ray_sched.releases.project import project_of
     from ray_sched.wire.apps_pb2 import ReleaseSettings
 
     named = {name: options[name] for name in ("django", "setup", "around")}
@@ -98,7 +98,9 @@ def _list_files(project: Project) -> None:
 @contextlib.contextmanager
 def _showing_progress(level: int = logging.INFO, shown: set[str] | None = None) -> Iterator[None]:
     """Print what the client logs about a deployment on the standard error, except the `shown` messages."""
-    logs = [*map(logging.getLogger, ("ray_sched.client.uploads.deployments", "ray_sched.code.requirements"))]
+    logs = [
+        *map(logging.getLogger, ("ray_sched.client.uploads.deployments", "ray_sched.releases.requirements"))
+    ]
     handler = logging.StreamHandler()
     seen = set() if shown is None else shown
 

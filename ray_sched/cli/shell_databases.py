@@ -12,11 +12,11 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from ray_sched.code.django_databases import OUTPUT_MARK, differences
+from ray_sched.releases.django_databases import OUTPUT_MARK, differences
 from ray_sched.wire.apps_pb2 import DjangoProject
 from ray_sched.wire.codec import parse
 
-_CODE: Final = "from ray_sched.code.django_databases import print_databases; print_databases()"
+_CODE: Final = "from ray_sched.releases.django_databases import print_databases; print_databases()"
 
 
 class ShellDatabases:

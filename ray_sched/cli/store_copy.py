@@ -12,7 +12,6 @@ from typing import NamedTuple
 from ray_sched.client.options import OF_FUNCTIONS
 from ray_sched.client.session import Session
 from ray_sched.client.state import State, is_counter
-from ray_sched.code.signatures import SIGNATURES
 from ray_sched.config import Config
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, is_private, private_functions_of
 from ray_sched.errors import BadMessageError, LatticeMismatchError, RaySchedError
@@ -21,6 +20,7 @@ from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.scheduler.catalog_store import CatalogStore
 from ray_sched.scheduler.catalog_versions import DAG, CatalogVersions
+from ray_sched.signatures.signature import SIGNATURES
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 from ray_sched.wire.internal_pb2 import DagRecord, FunctionRecord

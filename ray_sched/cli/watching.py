@@ -14,10 +14,10 @@ import click
 from ray_sched.client.client import Client
 from ray_sched.client.jobs import JobRequests
 from ray_sched.cluster.remote_group import RemoteGroup
-from ray_sched.code.project import CODE_SUFFIXES, Project
 from ray_sched.core.catalog.releases import DRAINING, SERVING
 from ray_sched.errors import RaySchedError
 from ray_sched.observe.log_files import Offsets
+from ray_sched.releases.project import CODE_SUFFIXES, Project
 from ray_sched.serialization import own_modules
 from ray_sched.wire import jobs_pb2
 

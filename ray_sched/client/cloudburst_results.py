@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice, MultiCausal, SingleCausal
 from ray_sched.kvs.objects import object_in
 from ray_sched.serialization.values import loads
-from ray_sched.sleeping import sleep
 from ray_sched.wire.authentication import Authenticator, Users
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_EXECUTORS

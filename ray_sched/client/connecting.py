@@ -12,9 +12,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ray_sched import pickling
+from ray_sched.basics.sleeping import sleep
 from ray_sched.blobs.shared_memory import keys_folder_at
 from ray_sched.client.client import Client
+from ray_sched.client.inside_ray import group_host
 from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.peers.cloudburst import peer_of
 from ray_sched.client.peers.contact import Contact
@@ -28,11 +29,10 @@ from ray_sched.client.transport.refusals import check_access
 from ray_sched.code.surroundings import EnvChoice, SentEnvironment
 from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, ConfigError, NotRunningError, TimedOutError
-from ray_sched.inside_ray import group_host
 from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
-from ray_sched.sleeping import sleep
+from ray_sched.serialization import pickling
 from ray_sched.wire import ports
 from ray_sched.wire.curve import KEYS_VARIABLE, Keys
 from ray_sched.wire.relay_protocol import REACH

@@ -29,9 +29,9 @@ from ray_sched.client.uploads.registration import Registration, Snapshot
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.definitions import ReachedCode, captured_with, in_results
 from ray_sched.code.function_code import build_function
-from ray_sched.code.served import Served
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import DagExistsError, InvalidDagError, NoSuchDagError, RaySchedError, StoreDownError
+from ray_sched.runtime.served import Served
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

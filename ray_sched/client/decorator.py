@@ -58,11 +58,9 @@ from ray_sched.client.uploads.function_maker import (
     unnamed_handler,
 )
 from ray_sched.client.uploads.registration import Registration, Snapshot, qualified_name
-from ray_sched.code import declarations, django_databases, sources
-from ray_sched.code.around import with_around
+from ray_sched.code import sources
 from ray_sched.code.function_code import check_callable
 from ray_sched.code.hashes import describe_code
-from ray_sched.code.served import Served, with_settings
 from ray_sched.core.catalog.registry import FUNCTIONS, is_private
 from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
 from ray_sched.errors import (
@@ -72,9 +70,12 @@ from ray_sched.errors import (
     RefusedError,
     StoreDownError,
 )
-from ray_sched.pickling import find_in
+from ray_sched.releases import declarations, django_databases
 from ray_sched.runtime import nesting
+from ray_sched.runtime.around import with_around
+from ray_sched.runtime.served import Served, with_settings
 from ray_sched.serialization import own_modules
+from ray_sched.serialization.pickling import find_in
 from ray_sched.wire.codec import check_name
 
 if TYPE_CHECKING:

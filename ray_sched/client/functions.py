@@ -20,16 +20,16 @@ from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
 from ray_sched.client.uploads.registration import MapVersions, Registration, qualified_name
 from ray_sched.client.values.arguments import ArgumentDependencies
-from ray_sched.code.around import without_settings
 from ray_sched.code.captured import HasFunction, is_code, is_imported
 from ray_sched.code.function_code import is_async, is_generator
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, RaySchedError
-from ray_sched.pickling import by_value
 from ray_sched.runtime import nesting
+from ray_sched.runtime.around import without_settings
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization import own_modules
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.serialization.pickler import REDUCERS
+from ray_sched.serialization.pickling import by_value
 from ray_sched.wire import calls_pb2 as pb
 
 if TYPE_CHECKING:

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
-from ray_sched.asyncio_internals import running_loop
 from ray_sched.blobs.shared_files import Content
 from ray_sched.client.futures_internals import ENDED, FINISHED, CompactFuture
 from ray_sched.errors import (
@@ -30,10 +29,11 @@ from ray_sched.kvs.lattices import (
     SetLattice,
 )
 from ray_sched.kvs.objects import object_in, payload_of
-from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import nesting, placeholders
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.runtime.current_call import Progress
 from ray_sched.runtime.remote_errors import error_of
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import as_error, dumps, from_content, from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse

@@ -21,7 +21,6 @@ from joblib.parallel import (
     register_parallel_backend,
 )
 
-from ray_sched import pickling
 from ray_sched.blobs import own_files
 from ray_sched.client.calls.routing import Router
 from ray_sched.client.functions import applying
@@ -32,6 +31,7 @@ from ray_sched.client.private_arrays import with_private_arrays
 from ray_sched.code.captured import is_imported
 from ray_sched.errors import InvalidArgumentError, RaySchedError
 from ray_sched.runtime import nesting
+from ray_sched.serialization import pickling
 from ray_sched.wire.message_types import ExecutorCounts
 
 NAME: Final = "ray_sched"

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from google.protobuf.message import Message
 
+from ray_sched.basics.plain_numbers import plain_number
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters, is_django_task
 from ray_sched.client.future import Future
@@ -25,7 +26,6 @@ from ray_sched.client.transport.replies import body_in
 from ray_sched.client.values.arguments import parse_given, store_large_values
 from ray_sched.core.slices import in_slices
 from ray_sched.errors import InvalidArgumentError, RefusedError
-from ray_sched.plain_numbers import plain_number
 from ray_sched.runtime import nesting
 from ray_sched.runtime.current_call import Progress, progress_in
 from ray_sched.runtime.remote_errors import title

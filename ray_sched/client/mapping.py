@@ -26,13 +26,13 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, TypedDict, TypeVar
 
+from ray_sched.basics.plain_numbers import plain_number
 from ray_sched.client.calls.map_parts import Item, MapParts
 from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
 from ray_sched.client.future import Future, stop_running
 from ray_sched.client.progress_bar import progress_bar
 from ray_sched.code.captured import CONSTANTS
 from ray_sched.errors import BadMessageError, InvalidArgumentError, NotRunningError, RaySchedError
-from ray_sched.plain_numbers import plain_number
 from ray_sched.runtime import nesting, program_warnings
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization.small_values import loads_result

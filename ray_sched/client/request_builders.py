@@ -6,12 +6,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
+from ray_sched.basics.plain_numbers import plain_number
 from ray_sched.blobs.own_files import Sharing
 from ray_sched.client.options import Options
 from ray_sched.client.values.arguments import ArgumentDependencies, add_arguments
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import InvalidArgumentError, InvalidDagError
-from ray_sched.plain_numbers import plain_number
 from ray_sched.serialization.values import NUMBERS, dumps, dumps_small, forms_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, cast
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.blobs import shared_files
 from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.owner import Calls
@@ -57,7 +58,6 @@ from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization.values import loads_stored
-from ray_sched.sleeping import sleep
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.answer_forms import stored_at

@@ -35,9 +35,9 @@ from ray_sched.errors import KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.objects import put_pieces
-from ray_sched.pickling import global_opcode, note_code
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import shared_value_gone
+from ray_sched.serialization.pickling import global_opcode, note_code
 
 T = TypeVar("T")
 RENEW_S: Final = 3600.0

@@ -20,13 +20,13 @@ from collections import Counter as Counts
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, ClassVar, Final
 
+from ray_sched.basics.plain_numbers import plain_number
 from ray_sched.client.dictionary_migration import MIGRATED, key_in_0_2, migrate_dictionary
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.errors import BadMessageError, InvalidArgumentError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
 from ray_sched.kvs.objects import set_lattice
-from ray_sched.plain_numbers import plain_number
 from ray_sched.serialization.values import dumps, from_value, loads
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name, parse

@@ -18,9 +18,9 @@ from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.fallback_error import is_fallback_error
 from ray_sched.kvs.objects import object_in, put_pieces
 from ray_sched.kvs.value_files import FILE_BYTES
-from ray_sched.pickling import met_code
 from ray_sched.runtime import program_warnings
 from ray_sched.runtime.placeholders import using
+from ray_sched.serialization.pickling import met_code
 from ray_sched.serialization.values import from_stored_parts, pieces_for_all
 from ray_sched.wire.codec import check_name
 

@@ -9,13 +9,13 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from ray_sched.asyncio_internals import running_loop
 from ray_sched.blobs.shared_files import Content
 from ray_sched.client.future import Future, LargeResult
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.unused import when_unused
 from ray_sched.errors import NotRunningError, RaySchedError, ResultLostError, TimedOutError
 from ray_sched.runtime import nesting
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.serialization.values import from_content, loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from ray_sched.client import branches
 from ray_sched.code.captured import HasFunction
 from ray_sched.errors import InvalidDagError
-from ray_sched.pickling import by_value
+from ray_sched.serialization.pickling import by_value
 
 MOST_ALONE: Final = 20
 """In a DAG with at most this many calls, each call becomes a separate function."""

@@ -8,7 +8,7 @@ It needs neither Cloudburst's nor Anna's package. `connection.py` has the client
 
 from ray_sched.client.cloudburst_results import CloudburstFuture
 from ray_sched.cloudburst.connection import CloudburstConnection, CloudburstFunction
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.wire.cloudburst_pb2 import (
     DAG_ALREADY_EXISTS,
     EXECUTION_ERROR,

@@ -12,15 +12,15 @@ import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from ray_sched.anna_client import AnnaClient, put_as_cloudburst
+from ray_sched.basics.sleeping import sleep
 from ray_sched.client.cloudburst_results import CloudburstFuture, DirectResponses, stored_object
 from ray_sched.client.connecting import open_contact
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.request_builders import DagFunction, build_dag
 from ray_sched.errors import KeyMissingError
-from ray_sched.reference import CloudburstReference
+from ray_sched.kvs.anna_client import AnnaClient, put_as_cloudburst
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import dumps_as_cloudburst
-from ray_sched.sleeping import sleep
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.codec import check_name, parse

@@ -27,8 +27,8 @@ from typing import Any, Final
 
 from ray_sched.cluster.launch.processes import machine_id
 from ray_sched.cluster.launch.running_groups import state_folder
-from ray_sched.code.requirements import OF_GROUP, without_group_packages
 from ray_sched.errors import DeployError
+from ray_sched.releases.requirements import OF_GROUP, without_group_packages
 
 KEPT: Final = 5
 """How many unused environments a group keeps for rollbacks."""

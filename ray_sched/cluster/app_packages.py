@@ -35,9 +35,9 @@ from ray.runtime_env import RuntimeEnv
 
 from ray_sched.cluster import package_locks, ray_nodes
 from ray_sched.cluster.app_environments import AppEnvironment
-from ray_sched.code.requirements import OF_GROUP, PipLine, local_path, variable_names, with_variables
 from ray_sched.config import Config, KindConfig
 from ray_sched.errors import DeployError, InvalidArgumentError
+from ray_sched.releases.requirements import OF_GROUP, PipLine, local_path, variable_names, with_variables
 from ray_sched.wire.apps_pb2 import PackageLock
 
 log = logging.getLogger(__name__)

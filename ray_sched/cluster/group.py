@@ -29,12 +29,12 @@ from ray_sched.cluster.launch.bound_ports import group_ports
 from ray_sched.cluster.launch.running_groups import accepts
 from ray_sched.cluster.ray_environment import HASH_SEED, new_hash_seed, node_has_seed
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
-from ray_sched.code.secret_files import new_group_token
 from ray_sched.config import Config
 from ray_sched.config.cores import idle_core_s, usable_cores
 from ray_sched.core.catalog.releases import check_app
 from ray_sched.errors import AlreadyRunningError, NotRunningError, TimedOutError
 from ray_sched.observe.log_files import Offsets
+from ray_sched.releases.secret_files import new_group_token
 from ray_sched.wire.kinds import GPU
 
 log = logging.getLogger(__name__)

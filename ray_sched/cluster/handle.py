@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple
 
 import ray
 
-from ray_sched import pickling
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.options import DEFAULTS, NAMES, Options
 from ray_sched.cluster.turns import TurnCounter
@@ -22,10 +21,10 @@ from ray_sched.code import sources
 from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import build_function
 from ray_sched.code.process_objects import refuse_reference
-from ray_sched.code.served import Served
 from ray_sched.errors import BadMessageError
 from ray_sched.runtime import placeholders
-from ray_sched.serialization import unpickling
+from ray_sched.runtime.served import Served
+from ray_sched.serialization import pickling, unpickling
 from ray_sched.serialization.pickler import REDUCERS
 from ray_sched.serialization.values import NUMBERS, PROTOCOL
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -23,7 +23,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from ray_sched.cluster.app_environments import VirtualEnvironment
-from ray_sched.code.requirements import OF_GROUP, PipLine, variable_names, with_variables
+from ray_sched.releases.requirements import OF_GROUP, PipLine, variable_names, with_variables
 from ray_sched.wire.apps_pb2 import PackageLock
 
 PYTHON: Final[str] = sysconfig.get_config_var("SOABI")

@@ -28,16 +28,15 @@ from types import (
 )
 from typing import Any, Final, NamedTuple
 
-from ray_sched import pickling
 from ray_sched.code import sources
 from ray_sched.code.byte_code import Path, uses_of
 from ray_sched.code.plain_data import CONSTANTS as CONSTANTS
 from ray_sched.code.plain_data import CONTAINERS, PlainData
-from ray_sched.code.served import Served
-from ray_sched.reference import CloudburstReference
-from ray_sched.serialization import arrays, own_modules
+from ray_sched.runtime.served import Served
+from ray_sched.serialization import arrays, own_modules, pickling
 from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickler import Pickler
+from ray_sched.serialization.reference import CloudburstReference
 
 log = logging.getLogger(__name__)
 

@@ -29,7 +29,6 @@ from importlib.machinery import SourceFileLoader
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
-from ray_sched import pickling
 from ray_sched.code import sources
 from ray_sched.code.byte_code import codes_in, uses_of
 from ray_sched.code.captured import (
@@ -47,9 +46,10 @@ from ray_sched.code.captured import (
     parts_of,
 )
 from ray_sched.code.hashes import describe_code, short_hash_of, shortened
-from ray_sched.code.served import Served
-from ray_sched.import_log import import_of
+from ray_sched.code.import_log import import_of
 from ray_sched.runtime.program_warnings import warn
+from ray_sched.runtime.served import Served
+from ray_sched.serialization import pickling
 from ray_sched.serialization.own_modules import is_own
 
 CODE: Final = "__code__"

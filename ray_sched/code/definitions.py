@@ -28,14 +28,13 @@ from types import CellType, CodeType, FunctionType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from ray_sched import pickling
 from ray_sched.code.byte_code import codes_in, uses_of
 from ray_sched.code.captured import CACHED, CONSTANTS, Captured, is_code
 from ray_sched.code.variables import ModuleValues, has_identity
 from ray_sched.core.bounded_dict import BoundedDict
-from ray_sched.pickling import PickledCall
 from ray_sched.runtime import placeholders
-from ray_sched.serialization import own_modules, unpickling
+from ray_sched.serialization import own_modules, pickling, unpickling
+from ray_sched.serialization.pickling import PickledCall
 
 MAX_TEMPLATES: Final = 10_000
 _OF_HANDLES: Final = placeholders.__name__.encode(), b"ray_sched.client."

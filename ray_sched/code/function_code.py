@@ -15,23 +15,22 @@ from collections.abc import Mapping
 from types import FunctionType
 from typing import Any, Final
 
-from ray_sched import pickling
 from ray_sched.code import definitions, process_objects, sources
-from ray_sched.code.annotations import names_in
 from ray_sched.code.captured import CACHED, Captured
 from ray_sched.code.changed_code import with_changed_code
 from ray_sched.code.contents import ChangeCounts
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
-from ray_sched.code.served import Served
-from ray_sched.code.signatures import signature_of
 from ray_sched.code.source_lines import lines_of
 from ray_sched.code.surroundings import log_levels
 from ray_sched.code.variables import MEMBERS, MUTABLE, ModuleValues
 from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM, RUN
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, OtherPythonError
 from ray_sched.runtime.placeholders import using
-from ray_sched.serialization import unpickling
+from ray_sched.runtime.served import Served
+from ray_sched.serialization import pickling, unpickling
 from ray_sched.serialization.values import PROTOCOL
+from ray_sched.signatures.annotations import names_in
+from ray_sched.signatures.signature import signature_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name
 

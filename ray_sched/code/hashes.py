@@ -10,9 +10,9 @@ from inspect import ismemberdescriptor
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
-from ray_sched import pickling
 from ray_sched.code.captured import CACHED, HasFunction, attribute_of, is_imported, parts_of
 from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.serialization import pickling
 from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickler import Pickler, module_of
 

@@ -20,10 +20,10 @@ from typing import Any, Final, NoReturn
 
 from ray_sched.code.byte_code import codes_in, uses_of
 from ray_sched.code.captured import Captured
-from ray_sched.pickling import is_named, is_script, made_by
 from ray_sched.runtime import program_warnings
 from ray_sched.runtime.remote_errors import PACKAGE_FOLDER
 from ray_sched.serialization.pickler import Pickler
+from ray_sched.serialization.pickling import is_named, is_script, made_by
 
 _GLOBAL: Final = {"random": "_inst", "numpy.random.mtrand": "_rand"}
 """Where modules keep the generator that each process has."""

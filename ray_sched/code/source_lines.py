@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from types import CodeType, FunctionType
 from typing import Final
 
-from ray_sched import pickling
 from ray_sched.code.byte_code import codes_in
+from ray_sched.serialization import pickling
 from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.values import sendable
 from ray_sched.wire import cloudburst_pb2 as cb

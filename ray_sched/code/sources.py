@@ -28,9 +28,9 @@ from typing import Any, Final, NamedTuple
 
 from ray_sched.code import notebook
 from ray_sched.code.byte_code import UNKNOWN_MODULE, Import, uses_of
+from ray_sched.code.import_log import import_of, working_directory
 from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM, PROGRAM
 from ray_sched.errors import BadMessageError
-from ray_sched.import_log import import_of, working_directory
 from ray_sched.serialization import own_modules
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.versions import PYTHON

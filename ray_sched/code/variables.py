@@ -19,13 +19,13 @@ from collections.abc import Callable, Collection, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from ray_sched import pickling
 from ray_sched.code.byte_code import assigned_cells, codes_in, uses_of
 from ray_sched.code.captured import CONSTANTS, Captured, Place, VariableKey, is_code, is_defined_at
 from ray_sched.code.changed_code import UNIT, warn_of_unpicklable
 from ray_sched.code.hashes import hash_of, hash_of_parts
 from ray_sched.code.large_variables import Piece, Pieces
 from ray_sched.runtime.placeholders import using
+from ray_sched.serialization import pickling
 from ray_sched.serialization.own_modules import is_own
 
 DEFINED: Final = b"."
@@ -263,6 +263,6 @@ class ModuleValues:
 
 
 def _set(pickled: bytes) -> None:
-    """Set the variables of an argument. Only stored jobs refer to this function: see `moved.py`."""
+    """Set the variables of an argument. Only stored jobs use this: see `serialization/moved.py`."""
     if set_on_executor is not None:
         set_on_executor(pickle.loads(pickled))

@@ -2,7 +2,7 @@
 
 from django.apps import AppConfig
 
-from ray_sched.code import declarations
+from ray_sched.releases import declarations
 
 
 class OutboxConfig(AppConfig):  # type: ignore[misc]

@@ -18,7 +18,6 @@ from ray_sched.client.functions import RemoteFunction, check_arguments
 from ray_sched.client.jobs import Job, limit_message
 from ray_sched.client.options import Options
 from ray_sched.client.periodic import Periodic
-from ray_sched.code import declarations
 from ray_sched.django.commits import send_at_commit, send_early, send_now
 from ray_sched.django.databases import check_test_run
 from ray_sched.django.framework import BaseTaskBackend, base, exceptions, task_backends
@@ -35,6 +34,7 @@ from ray_sched.django.outbox import check_admitted, find_row, has_outbox
 from ray_sched.django.results import Note, add_error, as_in_project, fail, succeed, task_named
 from ray_sched.django.running import function_of
 from ray_sched.errors import AccessDeniedError, BadMessageError, CallCancelledError, ExecutionError
+from ray_sched.releases import declarations
 from ray_sched.wire.apps_pb2 import DjangoQueue
 
 T = TypeVar("T")

@@ -13,11 +13,11 @@ from typing import Any
 from django import db
 
 from ray_sched.client import connecting
-from ray_sched.code.django_databases import outbox_alias
 from ray_sched.django.django_internals import add_commit_hook, commit_hooks, is_in_transaction, savepoints
 from ray_sched.django.framework import signals
 from ray_sched.django.jobs import UNREACHABLE, TaskJob, check_deployed, is_outage, send_jobs
 from ray_sched.django.outbox import add_row, check_admitted, find_row, has_outbox, send_rows
+from ray_sched.releases.django_databases import outbox_alias
 
 
 def send_now(job: TaskJob, result: Any) -> None:

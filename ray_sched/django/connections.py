@@ -9,8 +9,8 @@ from asgiref.sync import sync_to_async
 from django import db, urls
 from django.utils import timezone, translation
 
-from ray_sched.code.around import outermost
 from ray_sched.django.django_internals import is_in_transaction
+from ray_sched.runtime.around import outermost
 
 
 def _set_language(language: str | None) -> None:

@@ -16,9 +16,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
 
 from ray_sched.client.client import Client
-from ray_sched.code import django_databases
 from ray_sched.django.framework import IMMEDIATE_BACKEND
 from ray_sched.django.logs import log_hourly
+from ray_sched.releases import django_databases
 from ray_sched.wire.apps_pb2 import DjangoDatabase
 from ray_sched.wire.codec import parse
 

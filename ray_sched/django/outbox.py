@@ -28,12 +28,12 @@ from django.db import transaction
 
 from ray_sched.client import connecting
 from ray_sched.client.jobs import before_lookups
-from ray_sched.code.django_databases import OUTBOX_APP, OUTBOX_TABLE, is_test_run, outbox_alias
 from ray_sched.django.databases import check_test_run
 from ray_sched.django.jobs import UNREACHABLE, TaskJob, is_final, is_outage, send_jobs
 from ray_sched.django.logs import log_hourly
 from ray_sched.django.sender import ROWS_AT_ONCE, OutboxSender
 from ray_sched.errors import AccessDeniedError
+from ray_sched.releases.django_databases import OUTBOX_APP, OUTBOX_TABLE, is_test_run, outbox_alias
 from ray_sched.runtime import nesting
 
 log = logging.getLogger("django.ray_sched_outbox")

@@ -8,7 +8,6 @@ from typing import Any
 
 from django.utils import timezone
 
-from ray_sched.code.around import with_around
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.django.connections import fresh_connections
 from ray_sched.django.databases import warn_of_other_database
@@ -16,6 +15,7 @@ from ray_sched.django.framework import IS_BACKPORT, base, normalize_json, signal
 from ray_sched.django.results import Note, fail, succeed
 from ray_sched.errors import HttpError, RefusedError
 from ray_sched.runtime import nesting
+from ray_sched.runtime.around import with_around
 from ray_sched.serialization.lazy_annotations import read_signature
 
 

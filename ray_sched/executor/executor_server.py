@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import dag_call_of, program_of
 from ray_sched.core.catalog import nameless_releases
@@ -32,7 +33,6 @@ from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.observe.logs import entry_logger
-from ray_sched.sleeping import sleep
 from ray_sched.wire.kinds import CPU, is_nameless, is_release
 
 logger = logging.getLogger(__name__)

@@ -24,8 +24,8 @@ from contextlib import closing, contextmanager, suppress
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.errors import KvsError
-from ray_sched.sleeping import sleep
 
 SUFFIXES: Final = ("-wal", "-shm", "-journal", "-lock", "-reserve")
 """The files beside an open store."""

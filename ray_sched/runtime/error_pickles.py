@@ -13,10 +13,9 @@ from functools import lru_cache
 from types import MemberDescriptorType
 from typing import Any, Final
 
-from ray_sched import pickling
 from ray_sched.errors import ExecutionError
-from ray_sched.moved import last_error_pickle
-from ray_sched.serialization import unpickling
+from ray_sched.serialization import pickling, unpickling
+from ray_sched.serialization.moved import last_error_pickle
 from ray_sched.serialization.values import PROTOCOL, sendable
 
 MAX_BYTES: Final = 10_000_000

@@ -28,7 +28,6 @@ from typing import Final
 from ray_sched.cluster import actor_runtime
 from ray_sched.cluster.app_packages import packages_hash
 from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
-from ray_sched.code.requirements import package_names
 from ray_sched.config import Config
 from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.releases import (
@@ -54,6 +53,7 @@ from ray_sched.errors import (
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.observe.logs import RateLimitedWarnings
+from ray_sched.releases.requirements import package_names
 from ray_sched.scheduler.catalog import Catalog
 from ray_sched.scheduler.function_catalog import FunctionCatalog
 from ray_sched.wire import kinds

@@ -19,7 +19,6 @@ from typing import Final, TypeVar
 
 from ray_sched.client.options import OF_FUNCTIONS
 from ray_sched.client.uploads.forwarder import Forwarder
-from ray_sched.code.signatures import SIGNATURES, traits_in
 from ray_sched.config import Config
 from ray_sched.core.catalog.function_settings import (
     NO_SETTINGS,
@@ -44,6 +43,7 @@ from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
 from ray_sched.kvs.objects import payload_of
+from ray_sched.signatures.signature import SIGNATURES, traits_in
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
 from ray_sched.wire.apps_pb2 import DeployedFunction

@@ -16,6 +16,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Final
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.cluster.messages import HandedOverResults, PeerLoad
 from ray_sched.config import Config
 from ray_sched.core.calls.dag_ids import DagId
@@ -25,7 +26,6 @@ from ray_sched.core.runs.load import LATE_S
 from ray_sched.core.stats.history import REQUEST
 from ray_sched.errors import RaySchedError
 from ray_sched.scheduler.catalog import Catalog
-from ray_sched.sleeping import sleep
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from ray_sched.client.options import by_name
-from ray_sched.code.signatures import traits_in
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.core.catalog.function_settings import (
@@ -39,6 +38,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.scheduler.catalog import Catalog
 from ray_sched.scheduler.catalog_versions import FUNCTION, Item
 from ray_sched.scheduler.setups import Setups
+from ray_sched.signatures.signature import traits_in
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.answer_forms import stored_key

@@ -6,7 +6,7 @@ protocol, so this works for an external store, too. A restored backup lacks the 
 Each step writes the new form before it removes the old one, so it can be repeated after a crash.
 
 The tables of the embedded store have their steps in `kvs/store_file.py`, dictionaries in
-`client/dictionary_migration.py`, and the names in pickles are in `moved.py`.
+`client/dictionary_migration.py`, and the names in pickles are in `serialization/moved.py`.
 """
 
 from __future__ import annotations
@@ -23,8 +23,6 @@ from typing import Final
 
 from blake3 import blake3
 
-from ray_sched.code.release_files import PIECE_BYTES
-from ray_sched.code.requirements import log_group_packages, without_group_packages
 from ray_sched.config import Config
 from ray_sched.core.catalog.members import catalog_name
 from ray_sched.core.catalog.registry import KnownDag
@@ -32,6 +30,8 @@ from ray_sched.core.catalog.releases import LISTS, ReleaseTable, pieces_prefix, 
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
+from ray_sched.releases.release_files import PIECE_BYTES
+from ray_sched.releases.requirements import log_group_packages, without_group_packages
 from ray_sched.scheduler.catalog_store import DRAINING, CatalogStore
 from ray_sched.scheduler.catalog_versions import DAG, CatalogVersions, Item
 from ray_sched.wire.apps_pb2 import ReleaseFiles

@@ -15,8 +15,7 @@ from operator import methodcaller
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, Final
 
-from ray_sched import pickling
-from ray_sched.serialization import arrays, own_modules
+from ray_sched.serialization import arrays, own_modules, pickling
 
 MAX_NAMES: Final = 32
 """Each common value adds three bytes to the pickles that do not use it."""

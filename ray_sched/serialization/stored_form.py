@@ -16,8 +16,7 @@ import pickle
 import struct
 from typing import Any, Final
 
-from ray_sched import pickling
-from ray_sched.serialization import arrays, unpickling
+from ray_sched.serialization import arrays, pickling, unpickling
 from ray_sched.serialization.numpy_pickles import for_numpy_1
 
 ALIGNMENT: Final = 64

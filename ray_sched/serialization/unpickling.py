@@ -25,9 +25,8 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from ray_sched import pickling
 from ray_sched.serialization import cloudpickle_internals as internals
-from ray_sched.serialization import reducers
+from ray_sched.serialization import pickling, reducers
 
 _has_sent_class: Final = re.compile(f"{internals.MAKE_SKELETON}(class|enum|of_script)".encode()).search
 _has_code: Final = re.compile(b"CodeType").search
@@ -136,7 +135,7 @@ def _refusing(*code: Any) -> CodeType:
 
 
 def _refuse(*args: Any, **keywords: Any) -> None:
-    from ray_sched import pickling  # as it runs with the variables of another module
+    from ray_sched.serialization import pickling  # as it runs with the variables of another module
 
     raise pickling.other_python("a function created on an executor cannot run here")
 

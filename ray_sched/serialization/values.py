@@ -19,14 +19,15 @@ from collections.abc import Callable, Iterator, Sequence
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final
 
-from ray_sched import pickling
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.errors import BadMessageError, RefusedError
-from ray_sched.reference import CloudburstReference as CloudburstReference  # pickles of references need it
-from ray_sched.serialization import stored_form, unpickling
+from ray_sched.serialization import pickling, stored_form, unpickling
 from ray_sched.serialization.arrow_arrays import read_array
 from ray_sched.serialization.json_arrays import is_missing, is_pandas, rows_of
 from ray_sched.serialization.numpy_pickles import for_numpy_1
+from ray_sched.serialization.reference import (
+    CloudburstReference as CloudburstReference,  # pickles of references need it
+)
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import cloudburst_error, delimited, parse, varint
 

@@ -10,7 +10,7 @@ from functools import cache, partial
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Header, header_of
 from ray_sched.core.executors.executor import Address, Status
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import to_value
 from ray_sched.sim.clock import Clock
 from ray_sched.sim.elastic import PERIOD_S, ElasticNodes

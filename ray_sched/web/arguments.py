@@ -17,10 +17,10 @@ from contextlib import suppress
 from typing import Any, Final
 
 from ray_sched.client.values.arguments import Bodies
-from ray_sched.code.signatures import first_takes_bytes, first_takes_text
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.serialization import json_bodies
 from ray_sched.serialization.json_bodies import BodyError, Place
+from ray_sched.signatures.signature import first_takes_bytes, first_takes_text
 from ray_sched.web import forms
 from ray_sched.web.http_calls import Call, HttpCalls
 from ray_sched.web.large_bodies import APART_BYTES, PIECE_BYTES, is_blank, joined

@@ -30,13 +30,13 @@ from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values.arguments import Bodies
-from ray_sched.code.signatures import SIGNATURES
 from ray_sched.config import Config
 from ray_sched.errors import BadMessageError, KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.kvs.watched import WatchedValues
 from ray_sched.serialization.values import data_url_of, error_in, media_type_of
+from ray_sched.signatures.signature import SIGNATURES
 from ray_sched.web import large_bodies, tokens
 from ray_sched.web.app_health import PERIOD_S, AppHealth
 from ray_sched.web.event_streams import item_stream

@@ -15,7 +15,12 @@ from urllib.parse import quote
 
 from ray_sched.client.calls.option_values import MAX_HTTP_NAME
 from ray_sched.client.options import Where, options_in
-from ray_sched.code.signatures import (
+from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
+from ray_sched.errors import RaySchedError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.objects import payload_of
+from ray_sched.serialization.values import ANY_BYTES, MEDIA_TYPES_OF_BYTES
+from ray_sched.signatures.signature import (
     ANYTHING,
     BYTES,
     ITEMS,
@@ -25,11 +30,6 @@ from ray_sched.code.signatures import (
     is_bytes,
     with_schemas,
 )
-from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
-from ray_sched.errors import RaySchedError
-from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.objects import payload_of
-from ray_sched.serialization.values import ANY_BYTES, MEDIA_TYPES_OF_BYTES
 from ray_sched.web.event_streams import EVENTS, LINES
 from ray_sched.web.problems import MEDIA_TYPE
 from ray_sched.web.schemas import Cleaner, with_references
@@ -37,7 +37,7 @@ from ray_sched.web.schemas import Cleaner, with_references
 log = logging.getLogger(__name__)
 
 Signature = dict[str, Any]
-"""See `ray_sched.code.signatures`."""
+"""See `ray_sched.signatures.signature`."""
 
 _AGE_S: Final = 5.0
 """Time after which signatures are read again."""

@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from ray_sched.cluster.launch.ray_cluster import first_value
-from ray_sched.code.secret_files import new_group_token
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.core.catalog.releases import SERVING, ReleaseTable, table_key
@@ -29,6 +28,7 @@ from ray_sched.errors import InvalidArgumentError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import SetLattice
 from ray_sched.kvs.watched import WatchedValues
+from ray_sched.releases.secret_files import new_group_token
 from ray_sched.wire.codec import check_name
 
 RECORDS: Final = "ray_sched/tokens/"

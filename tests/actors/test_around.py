@@ -16,9 +16,9 @@ import pytest
 
 import ray_sched
 from ray_sched.client.functions import plain as as_call
-from ray_sched.code.around import with_around
-from ray_sched.code.signatures import signature_of
 from ray_sched.runtime import nesting
+from ray_sched.runtime.around import with_around
+from ray_sched.signatures.signature import signature_of
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")

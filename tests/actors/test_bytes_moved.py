@@ -35,7 +35,7 @@ from ray_sched.kvs import store
 from ray_sched.kvs.lattices import MultiCausal, VectorClock
 from ray_sched.kvs.transfers import Downloads
 from ray_sched.kvs.value_files import folder_of
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import dumps
 from ray_sched.web.http_calls import HttpCalls, json_of_state, state_of
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -20,12 +20,12 @@ import pytest
 import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.client.uploads.release_upload import ReleaseUpload
-from ray_sched.code import release_files
-from ray_sched.code.project import project_of
 from ray_sched.core.catalog import releases
 from ray_sched.errors import DeployError
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.store import Store
+from ray_sched.releases import release_files
+from ray_sched.releases.project import project_of
 from ray_sched.scheduler import migrations
 from ray_sched.wire.apps_pb2 import AppReleases, AppRequest, ReleaseFiles, ReleaseSettings
 from tests.apps.shop import Project, RunningGroup

@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from ray_sched.code.release_files import PIECE_BYTES
+from ray_sched.releases.release_files import PIECE_BYTES
 
 EXTENSION = Path(importlib.util.find_spec("_lsprof").origin)
 """A compiled module that needs no compiler."""

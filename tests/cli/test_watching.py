@@ -3,7 +3,7 @@
 import shutil
 
 from ray_sched.cli.watching import SavedFiles, _error_text
-from ray_sched.code.project import project_of
+from ray_sched.releases.project import project_of
 from ray_sched.wire.apps_pb2 import ReleaseSettings
 from ray_sched.wire.jobs_pb2 import Job
 

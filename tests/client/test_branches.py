@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from ray_sched import pickling
 from ray_sched.client import tracing
 from ray_sched.client.client import Client
 from ray_sched.errors import InvalidDagError
+from ray_sched.serialization import pickling
 
 UNSET = object()
 Pair = namedtuple("Pair", "left right")

@@ -34,7 +34,7 @@ from ray_sched.errors import (
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import MultiCausal, OrderedSetLattice, SetLattice
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import dumps, forms_of, from_value, loads
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2

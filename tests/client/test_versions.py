@@ -15,12 +15,11 @@ import pytest
 import zmq
 
 import ray_sched
-from ray_sched import pickling
 from ray_sched.client.functions import plain
 from ray_sched.client.tracing import TracedCall, arguments_function, step_function
 from ray_sched.code.function_code import build_function
 from ray_sched.errors import OtherPythonError
-from ray_sched.serialization import own_modules, unpickling
+from ray_sched.serialization import own_modules, pickling, unpickling
 from ray_sched.serialization.values import dumps, from_value, loads, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import WANTS_REASON

@@ -19,7 +19,7 @@ from typing import Any, Final
 import cloudpickle
 import zmq
 
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.wire import ports
 from tests.wire.fakes import FakeAnna, Mailbox, Pusher
 from tests.wire.fakes import messages as m

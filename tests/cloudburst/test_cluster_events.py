@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from ray_sched.cluster import names
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from tests.addresses import new_address
 from tests.cloudburst.cluster import (
     DAG,

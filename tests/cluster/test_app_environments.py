@@ -18,9 +18,9 @@ import ray_sched
 from ray_sched.cluster import app_environments, package_locks
 from ray_sched.cluster.app_environments import KEPT, AppEnvironment
 from ray_sched.cluster.app_packages import failure_text, variables_of, with_lock, with_requirements
-from ray_sched.code.requirements import OF_GROUP, read_requirements
 from ray_sched.config import KindConfig
 from ray_sched.errors import DeployError
+from ray_sched.releases.requirements import OF_GROUP, read_requirements
 from ray_sched.wire.apps_pb2 import PackageLock
 from tests.waiting import eventually
 from tests.wheels import hash_option, package_index, write_source, write_wheel

@@ -24,11 +24,11 @@ from ray_sched.code.surroundings import SentEnvironment
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.process.call_settings import CallSettings
-from ray_sched.pickling import met_code
 from ray_sched.runtime import nesting, program_warnings
 from ray_sched.runtime.placeholders import using
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.arrays import in_arguments
+from ray_sched.serialization.pickling import met_code
 from ray_sched.serialization.values import dumps, loads
 
 warned: list[str] = []

@@ -2,7 +2,7 @@ import os
 
 import pytest
 
-from ray_sched.import_log import working_directory
+from ray_sched.code.import_log import working_directory
 
 
 @pytest.mark.parametrize("folders", [["é"], [os.fsdecode(b"\xff")], ["x" * 250] * 20])

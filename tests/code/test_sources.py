@@ -11,7 +11,7 @@ import pytest
 from ray_sched.code import sources
 from ray_sched.executor.code.program_modules import LoadedProgram, _warn_if_unsent
 from ray_sched.serialization import own_modules
-from tests.code.projects import write
+from tests.projects import write
 
 
 @pytest.mark.parametrize("sizes", [[11_000_000], [6_000_000, 6_000_000]])

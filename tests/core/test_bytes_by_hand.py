@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_sched.core.cloudburst.cloudburst_messages import SCHEDULE, CloudburstCall, split
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import accepted, delimited, varint
 from tests.dags import dag

@@ -16,7 +16,7 @@ import pytest
 from ray_sched.client.functions import plain
 from ray_sched.kvs.lattices import LWW, OrderedSetLattice, SetLattice
 from ray_sched.kvs.objects import payload_of, set_lattice
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire import calls_pb2 as pb

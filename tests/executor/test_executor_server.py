@@ -16,7 +16,7 @@ from ray_sched.client.functions import plain
 from ray_sched.errors import PortTakenError
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.kvs.lattices import LWW, MultiCausal, SetLattice, SingleCausal
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import dumps, error_value, loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

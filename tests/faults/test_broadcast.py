@@ -19,7 +19,7 @@ from ray_sched.blobs import copies, transfers
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.kvs.value_files import folder_of
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from tests.actors.in_process import group
 from tests.actors.moved_bytes import needs_linux
 from tests.addresses import new_addresses

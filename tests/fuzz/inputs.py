@@ -16,7 +16,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from hypothesis import strategies as st
 
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import dumps, to_value
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire import calls_pb2 as pb

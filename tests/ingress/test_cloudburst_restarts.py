@@ -12,7 +12,7 @@ from ray_sched.core.executors.executor_table import NO_EXECUTOR_S
 from ray_sched.core.pins.events import SendPin, SendUnpin
 from ray_sched.ingress.executor_updates import DRAIN_S
 from ray_sched.ingress.port_watch import BROKEN, GONE, OPEN, PortState
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.internal_pb2 import ThreadStatus
 from tests.dags import dag

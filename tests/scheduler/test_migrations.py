@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from ray_sched.code import release_files
 from ray_sched.config import Config
 from ray_sched.core.catalog.members import catalog_name
 from ray_sched.core.catalog.registry import KnownDag
@@ -21,6 +20,7 @@ from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.releases import release_files
 from ray_sched.scheduler.catalog_store import DRAINING, CatalogStore
 from ray_sched.scheduler.catalog_versions import CatalogVersions
 from ray_sched.scheduler.migrations import ARCHIVES, DAG_INDEX, MIGRATED, migrate

@@ -18,8 +18,8 @@ OBJECTS = [prices, prices.net, lambda: 1, cached, dataclasses.MISSING, random.ra
 cloudpickle.dumps(OBJECTS)  # the first pickle of a class or function may add attributes to it
 before = [*map(cloudpickle.dumps, OBJECTS)]
 
-from ray_sched import pickling  # noqa: E402
 from ray_sched.code.function_code import build_function  # noqa: E402
+from ray_sched.serialization import pickling  # noqa: E402
 
 build_function(prices.net, "net")
 assert b"with its code" in pickling.dumps(prices.net, 4)

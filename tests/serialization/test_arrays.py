@@ -10,10 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ray_sched import pickling
 from ray_sched.errors import BadMessageError
 from ray_sched.runtime.placeholders import using
-from ray_sched.serialization import arrays
+from ray_sched.serialization import arrays, pickling
 
 
 def as_argument(obj: Any, protocol: int = 5) -> bytes:

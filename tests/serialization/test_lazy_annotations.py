@@ -6,11 +6,10 @@ import sys
 
 import pytest
 
-from ray_sched import pickling
 from ray_sched.client.functions import plain
-from ray_sched.code.around import with_around
-from ray_sched.code.signatures import signature_of
-from ray_sched.serialization import unpickling
+from ray_sched.runtime.around import with_around
+from ray_sched.serialization import pickling, unpickling
+from ray_sched.signatures.signature import signature_of
 
 SOURCE = """
 import contextlib

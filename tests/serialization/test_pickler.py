@@ -12,10 +12,9 @@ from pathlib import Path, PurePosixPath
 import cloudpickle
 import pytest
 
-from ray_sched import pickling
 from ray_sched.blobs.shared_files import LARGE_BYTES, parts_of
-from ray_sched.code.type_outlines import OutlineWriter
-from ray_sched.serialization import cloudpickle_internals, own_modules
+from ray_sched.serialization import cloudpickle_internals, own_modules, pickling
+from ray_sched.signatures.type_outlines import OutlineWriter
 from tests.actors.in_process import group_with_executor
 from tests.actors.neighbours import HOST
 

@@ -13,8 +13,7 @@ from typing import Any
 import cloudpickle
 import pytest
 
-from ray_sched import pickling
-from ray_sched.serialization import unpickling
+from ray_sched.serialization import pickling, unpickling
 
 PROGRAM = """
 import enum, sys

@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 
 from ray_sched.client.functions import plain
-from ray_sched.code.signatures import signature_of
+from ray_sched.signatures.signature import signature_of
 from ray_sched.web.arguments import CallReader
 from ray_sched.web.openapi import signature_in
 

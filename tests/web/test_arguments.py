@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 
 from ray_sched.client.uploads.fingerprints import hash_arguments
 from ray_sched.client.values.arguments import ArgumentDependencies, without_files
-from ray_sched.code.type_outlines import OutlineWriter
 from ray_sched.core.calls.call import header_of
 from ray_sched.serialization import json_bodies
 from ray_sched.serialization.values import from_value
+from ray_sched.signatures.type_outlines import OutlineWriter
 from ray_sched.web import forms
 from ray_sched.web.openapi import FORM
 from ray_sched.web.problems import ProblemError

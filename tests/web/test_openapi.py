@@ -20,8 +20,8 @@ import pydantic
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.code.annotations import names_in
-from ray_sched.code.signatures import signature_of, with_schemas
+from ray_sched.signatures.annotations import names_in
+from ray_sched.signatures.signature import signature_of, with_schemas
 from ray_sched.web import openapi
 from ray_sched.web.openapi import as_page, describe
 from tests.addresses import new_address

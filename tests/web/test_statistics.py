@@ -10,9 +10,9 @@ from unittest import mock
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.code.signatures import signature_of
 from ray_sched.core.runs.run_log import ALL, RunLog
 from ray_sched.ingress.call_reports import CallReport
+from ray_sched.signatures.signature import signature_of
 from ray_sched.web import recent_calls
 from ray_sched.web.live import Live, Window, percentile
 from ray_sched.web.openapi import describe, signature_in

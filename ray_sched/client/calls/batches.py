@@ -16,11 +16,11 @@ from itertools import groupby, starmap
 from operator import attrgetter
 from typing import Final
 
-from ray_sched.asyncio_internals import running_loop
 from ray_sched.client.calls.pending_call import PendingCall, SentArguments, event_of
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from ray_sched.asyncio_internals import running_loop
 from ray_sched.client.calls.answer_stream import AnswerStream
 from ray_sched.client.calls.batches import Batches
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
@@ -18,6 +17,7 @@ from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection, OnR
 from ray_sched.client.transport.presence import Presence
 from ray_sched.client.transport.replies import body_in
 from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.client.calls.answer_reader import AnswerReader
 from ray_sched.client.calls.channel import MAX_NAMES, Channel
 from ray_sched.client.calls.job_calls import JobFuture
@@ -26,7 +27,6 @@ from ray_sched.errors import KeyMissingError, NotRunningError, RaySchedError
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.runtime import nesting
 from ray_sched.runtime.current_call import Progress, progress_in
-from ray_sched.sleeping import sleep
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import parse
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import Any, Final, NamedTuple
 
+from ray_sched.basics.plain_numbers import plain_number
 from ray_sched.config.sizes import bytes_in
-from ray_sched.plain_numbers import plain_number
 from ray_sched.wire import calls_pb2 as pb
 
 MAX_HTTP_NAME: Final = 255

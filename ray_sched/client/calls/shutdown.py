@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.pending_call import (
     BACKOFF,
@@ -26,7 +27,6 @@ from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.core.calls.call import header_of
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
-from ray_sched.sleeping import sleep
 
 POLL_S: Final = 0.05
 FOR_EVER_S: Final = 1e9

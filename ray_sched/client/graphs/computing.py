@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from ray_sched.basics.plain_numbers import plain_number
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.future import Future
@@ -34,7 +35,6 @@ from ray_sched.client.session import Session
 from ray_sched.client.uploads.registration import Registration
 from ray_sched.code.captured import Captured
 from ray_sched.errors import InvalidArgumentError, OtherPythonError
-from ray_sched.plain_numbers import plain_number
 from ray_sched.runtime import nesting
 from ray_sched.runtime.program_warnings import warn
 from ray_sched.runtime.remote_errors import add_note

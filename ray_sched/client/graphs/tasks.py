@@ -20,10 +20,10 @@ from typing import Any, Final
 from ray_sched.client.future import Future
 from ray_sched.client.graphs import dask_internals, files, locks, targets
 from ray_sched.code.captured import is_code
-from ray_sched.pickling import by_value
 from ray_sched.runtime import placeholders
 from ray_sched.serialization import own_modules
 from ray_sched.serialization.pickler import Pickler, dumps
+from ray_sched.serialization.pickling import by_value
 
 _LAZY: Final = (GeneratorType, map, filter, zip, enumerate, itertools.chain, itertools.islice)
 

@@ -21,7 +21,7 @@ from ray_sched.client.uploads.registration import Registration
 from ray_sched.code.byte_code import assigned_cells
 from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import is_async, is_generator
-from ray_sched.pickling import by_value
+from ray_sched.serialization.pickling import by_value
 
 MAX_TEMPLATES: Final = 200
 MAX_ITEMS: Final = 200

@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from ray_sched.basics.plain_numbers import plain_number
+from ray_sched.basics.sleeping import sleep
 from ray_sched.client.jobs import JobRequests, Jobs
 from ray_sched.client.options import Options
 from ray_sched.client.peers.capabilities import Feature
@@ -28,14 +30,12 @@ from ray_sched.errors import (
     NotRunningError,
     TimedOutError,
 )
-from ray_sched.plain_numbers import plain_number
-from ray_sched.sleeping import sleep
 from ray_sched.wire import kinds
 from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, ReleaseFiles, ReleaseSettings
 from ray_sched.wire.codec import check_name, parse
 
 if TYPE_CHECKING:  # other programs do not need these modules
-    from ray_sched.code.project import Project
+    from ray_sched.releases.project import Project
 
 log = logging.getLogger(__name__)
 
@@ -147,8 +147,8 @@ class Deployments(Jobs):
                 previous release is still live.
             InvalidArgumentError: An argument is invalid, or the project is too large.
         """
-        from ray_sched.code.project import project_of
-        from ray_sched.code.requirements import read_requirements
+        from ray_sched.releases.project import project_of
+        from ray_sched.releases.requirements import read_requirements
 
         if not isinstance(requirements, (str, os.PathLike, type(None))):
             raise InvalidArgumentError(
@@ -252,7 +252,7 @@ class Deployments(Jobs):
 
     def _warn_of_data(self, release: Release) -> None:
         """Log what a rollback to this release has not brought back."""
-        from ray_sched.code import release_files
+        from ray_sched.releases import release_files
 
         kept = self._ask_patiently(AppRequest(name=release.app))
         keys = {each.number: each.files for each in kept if each.state != releases.FAILED}

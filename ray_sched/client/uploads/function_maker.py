@@ -16,13 +16,13 @@ from ray_sched.client.periodic import Periodic
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, not_registered
 from ray_sched.client.uploads.registration import Registration, qualified_name
-from ray_sched.code import declarations
-from ray_sched.code.around import Around, with_around
 from ray_sched.code.function_code import is_async
-from ray_sched.code.served import Served, with_settings
 from ray_sched.core.calls.option_rules import SIZE_OF_ASYNC
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import InvalidArgumentError
+from ray_sched.releases import declarations
+from ray_sched.runtime.around import Around, with_around
+from ray_sched.runtime.served import Served, with_settings
 from ray_sched.wire.codec import check_name
 
 if TYPE_CHECKING:

@@ -34,11 +34,11 @@ from ray_sched.code.contents import ChangeCounts, Contents
 from ray_sched.code.definitions import ReachedCode, WholeArgument, captured_with, in_results, missing_in
 from ray_sched.code.function_code import build_function, check_callable
 from ray_sched.code.large_variables import Piece
-from ray_sched.code.served import Served
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.runtime import nesting, program_warnings
+from ray_sched.runtime.served import Served
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import BATCH_BYTES

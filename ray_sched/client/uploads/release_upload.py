@@ -1,6 +1,6 @@
 """Writes the files of a release to the store. `scheduler/apps.py` has the Scheduler's side.
 
-Files are stored as *pieces* that are named by their hashes (see `code/release_files.py`).
+Files are stored as *pieces* that are named by their hashes (see `releases/release_files.py`).
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 
-from ray_sched.code import release_files
-from ray_sched.code.project import Project
 from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.core.catalog.releases import OFFER_S, UPLOADS
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.value_parts import PART_BYTES
+from ray_sched.releases import release_files
+from ray_sched.releases.project import Project
 from ray_sched.wire.apps_pb2 import AppReleases, AppRequest, ReleaseFiles
 
 Ask = Callable[[AppRequest], AppReleases]

@@ -20,9 +20,9 @@ from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.code.captured import CONSTANTS, is_imported
-from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import arrays, own_modules
 from ray_sched.serialization.pickler import Pickler
+from ray_sched.serialization.reference import CloudburstReference
 
 SMALL_BYTES: Final = 4096
 _ALONE: Final = CONSTANTS | {Future, JobFuture, Shared, CloudburstReference}

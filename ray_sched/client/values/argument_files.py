@@ -11,12 +11,12 @@ import threading
 import weakref
 from typing import Any, Final, Literal
 
-from ray_sched.asyncio_internals import running_loop
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.blobs.transfers import BlobServer
 from ray_sched.client.options import Options
 from ray_sched.client.values.argument_routes import STORE, CallType, Files, choose_route
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire.authentication import ALL_USERS, Users
 
 MAX_SAMPLES: Final = 16

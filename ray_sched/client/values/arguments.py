@@ -19,10 +19,10 @@ from ray_sched.client.values.aliases import aliases_in
 from ray_sched.code import definitions
 from ray_sched.core.calls.call import Header, header_of
 from ray_sched.errors import InvalidArgumentError, OtherPythonError
-from ray_sched.pickling import met_code, note_code
-from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.serialization import arrays
+from ray_sched.serialization.pickling import met_code, note_code
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import from_value, may_be_large, to_value
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
-from ray_sched import pickling
 from ray_sched.blobs import own_files
 from ray_sched.client.calls.pending_block import BlockMaker
 from ray_sched.client.shared_values import Shared
@@ -24,7 +23,7 @@ from ray_sched.code.captured import CONSTANTS, is_code
 from ray_sched.code.contents import Contents
 from ray_sched.core.values.references import may_refer
 from ray_sched.runtime.placeholders import using
-from ray_sched.serialization import arrays, unpickling
+from ray_sched.serialization import arrays, pickling, unpickling
 from ray_sched.serialization.item_pickler import ItemPickler
 from ray_sched.serialization.values import dumps_small
 from ray_sched.wire import cloudburst_pb2 as cb

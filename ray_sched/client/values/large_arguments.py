@@ -18,7 +18,6 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from ray_sched.asyncio_internals import running_loop
 from ray_sched.blobs import own_files
 from ray_sched.blobs.own_files import IN_PARTS, STORED_BYTES, OwnFile
 from ray_sched.blobs.shared_files import LARGE_BYTES
@@ -51,6 +50,7 @@ from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.values.blob_names import STORED_S
 from ray_sched.errors import BadMessageError, KvsError, RaySchedError
 from ray_sched.kvs.value_files import FILE_BYTES
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import parse
 from ray_sched.wire.sizes import MAX_VALUE_BYTES

@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.blobs.reader import NowhereError, Reader, Ref, Store, at_result_key, no_store
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
@@ -38,7 +39,6 @@ from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.objects import open_left_out
 from ray_sched.runtime import nesting
 from ray_sched.serialization.values import failure, value_in
-from ray_sched.sleeping import sleep
 from ray_sched.wire import answer_forms, ports
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

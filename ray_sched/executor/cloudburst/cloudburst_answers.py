@@ -17,6 +17,7 @@ from collections import deque
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Any, Final
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.runs.events import Fail, TriggerArrived
 from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunRequest, Sink
@@ -28,7 +29,6 @@ from ray_sched.kvs.fallback_error import fallback_error, is_fallback_error
 from ray_sched.kvs.lattices import Lattice, MultiCausal, parse_lattice
 from ray_sched.observe.logs import fields
 from ray_sched.serialization.values import failure
-from ray_sched.sleeping import sleep
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.ports import CONTINUATION, tcp

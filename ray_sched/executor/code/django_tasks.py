@@ -9,8 +9,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from ray_sched.code import django_databases
 from ray_sched.errors import DeployError
+from ray_sched.releases import django_databases
 from ray_sched.wire.apps_pb2 import DjangoProject
 
 

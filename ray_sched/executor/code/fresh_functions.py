@@ -45,12 +45,12 @@ from typing import Any, Final
 from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of, write_at
 from ray_sched.code.byte_code import assigned_cells, codes_in
 from ray_sched.code.captured import CACHED, CONSTANTS, Captured, is_code, is_imported, parts_of
-from ray_sched.code.served import Served
 from ray_sched.executor.code.read_only import read_only_containers
-from ray_sched.pickling import from_script, installed_variable, take_if_large
+from ray_sched.runtime.served import Served
 from ray_sched.serialization import arrays
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.serialization.own_modules import is_own
+from ray_sched.serialization.pickling import from_script, installed_variable, take_if_large
 
 MAX_BYTES: Final = 1 << 16
 HINT_AFTER_S: Final = 1.0

@@ -28,7 +28,6 @@ from typing import Any, Final, cast
 
 from ray_sched.code import sources
 from ray_sched.code.function_code import UNAVAILABLE
-from ray_sched.code.served import Served
 from ray_sched.code.source_lines import lines_at, with_lines
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
@@ -44,6 +43,7 @@ from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import describe, kind_of
+from ray_sched.runtime.served import Served
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import from_value, manager_hint, stored_value
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -48,10 +48,10 @@ from ray_sched.code.captured import (
 from ray_sched.code.changed_code import CODE, UNIT, behavior_of, checksum_of
 from ray_sched.code.hashes import hash_of, hash_of_parts, shortened
 from ray_sched.code.large_variables import LARGE_BYTES
-from ray_sched.pickling import is_generic, is_script
 from ray_sched.runtime import program_warnings
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.own_modules import is_own
+from ray_sched.serialization.pickling import is_generic, is_script
 
 CheckChange = Callable[[bool], None]
 """Raises if the epoch must not end now. With True, the call had better run in another process: it would take

@@ -28,17 +28,16 @@ from types import CodeType, ModuleType
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from ray_sched import reference
 from ray_sched.code import sources, variables
+from ray_sched.code.import_log import working_directory
 from ray_sched.code.sources import IMPORT_FOLDERS, MANIFEST, Manifest, Sources
 from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.executor.code.module_variables import CheckChange, ModuleVariables, SavedVariables
 from ray_sched.executor.code.release_finder import ReleaseFinder
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.executor.process.process_settings import ProgramSettings
-from ray_sched.import_log import working_directory
 from ray_sched.journal.runtime_folder import make_again
-from ray_sched.serialization import cloudpickle_internals, own_modules, unpickling
+from ray_sched.serialization import cloudpickle_internals, own_modules, reference, unpickling
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.versions import PYTHON
 

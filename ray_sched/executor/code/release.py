@@ -22,10 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ray_sched.blobs.kept_mappings import kept_mappings
-from ray_sched.code import declarations, variables
-from ray_sched.code.around import with_around
-from ray_sched.code.served import Served
-from ray_sched.code.signatures import signature_of
+from ray_sched.code import variables
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.releases import (
     DRAINING,
@@ -42,8 +39,12 @@ from ray_sched.executor.code.django_tasks import declare_tasks, describe_project
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
+from ray_sched.releases import declarations
 from ray_sched.runtime import nesting
+from ray_sched.runtime.around import with_around
 from ray_sched.runtime.remote_errors import PACKAGE_FOLDER
+from ray_sched.runtime.served import Served
+from ray_sched.signatures.signature import signature_of
 from ray_sched.wire.apps_pb2 import AppRelease, DeployedFunction, ReleaseFiles, ReleaseSettings
 from ray_sched.wire.calls_pb2 import CallOptions
 from ray_sched.wire.codec import parse

@@ -26,12 +26,13 @@ from pathlib import Path
 from typing import Any
 
 import ray_sched
-from ray_sched.code import release_files, sources
-from ray_sched.code.release_files import FilePiece, absolute
+from ray_sched.code import sources
 from ray_sched.errors import DeployError
 from ray_sched.executor.code import release_finder
 from ray_sched.executor.code.release_finder import SETTINGS_FILE, ReleaseFinder
 from ray_sched.journal.runtime_folder import make_again
+from ray_sched.releases import release_files
+from ray_sched.releases.release_files import FilePiece, absolute
 from ray_sched.serialization import own_modules, unpickling
 from ray_sched.wire.apps_pb2 import ReleaseFiles
 from ray_sched.wire.versions import PYTHON

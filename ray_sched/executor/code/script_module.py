@@ -12,11 +12,10 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any, Final
 
-from ray_sched import pickling
 from ray_sched.code.byte_code import uses_of
 from ray_sched.code.captured import CONSTANTS, MISSING, is_code
 from ray_sched.runtime import nesting, placeholders, program_warnings
-from ray_sched.serialization import unpickling
+from ray_sched.serialization import pickling, unpickling
 from ray_sched.serialization.unpickling import Version
 
 _replaced: Final[list[ModuleType]] = []

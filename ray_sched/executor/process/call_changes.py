@@ -16,8 +16,8 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final
 
+from ray_sched.code.import_log import working_directory
 from ray_sched.executor.process import environment
-from ray_sched.import_log import working_directory
 from ray_sched.runtime import nesting
 
 Changes = Mapping[str, str | None]

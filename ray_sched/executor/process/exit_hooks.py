@@ -20,7 +20,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from ray_sched.import_log import working_directory
+from ray_sched.code.import_log import working_directory
 from ray_sched.runtime import nesting, spans
 from ray_sched.runtime.remote_errors import kind_of
 from ray_sched.serialization import own_modules

@@ -27,9 +27,9 @@ from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache, clock_of
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.vector_clock import VectorClock
-from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import as_error, from_content, from_value, loads
 from ray_sched.wire import answer_forms, shared_pb2
 from ray_sched.wire import calls_pb2 as pb

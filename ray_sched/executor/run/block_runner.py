@@ -23,10 +23,10 @@ from ray_sched.executor.run.endings import NOTED_S
 from ray_sched.executor.run.function_runner import STARTED, FunctionRunner
 from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, is_plain, unwrapped
 from ray_sched.executor.run.previews import in_short
-from ray_sched.pickling import identity_of
 from ray_sched.runtime import nesting
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.item_pickler import ItemPickler
+from ray_sched.serialization.pickling import identity_of
 from ray_sched.serialization.small_values import loads_arguments
 from ray_sched.serialization.values import as_error, dumps_small
 from ray_sched.wire import cloudburst_pb2 as cb

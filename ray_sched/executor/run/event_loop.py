@@ -20,9 +20,9 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from ray_sched.asyncio_internals import MovableLoop
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.runtime import nesting
+from ray_sched.runtime.asyncio_internals import MovableLoop
 from ray_sched.runtime.remote_errors import add_note
 
 _SIGNS_OF_OTHER_LOOP: Final = "attached to a different loop", "different event loop", "Event loop is closed"

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple, TypeVar
 
-from ray_sched.code.served import Served, results_of_batch
 from ray_sched.errors import BadMessageError
+from ray_sched.runtime.served import Served, results_of_batch
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.sizes import MAX_VALUE_BYTES

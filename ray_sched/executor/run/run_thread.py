@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, TypeVar
 
+from ray_sched.basics.sleeping import sleep
 from ray_sched.core.runs.events import (
     AnswerPin,
     CountDropped,
@@ -54,7 +55,6 @@ from ray_sched.executor.run.occupancy import is_bound
 from ray_sched.observe.logs import fields
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import kind_of
-from ray_sched.sleeping import sleep
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal

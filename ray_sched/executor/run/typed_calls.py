@@ -11,7 +11,10 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from ray_sched.code.annotations import (
+from ray_sched.errors import BadMessageError
+from ray_sched.executor.run.invocation import Arguments, BadArgumentsError, Failed, Prepared
+from ray_sched.serialization.values import data_url_of, is_sent_as_bytes, to_json_value
+from ray_sched.signatures.annotations import (
     EMPTY,
     callers_signature,
     field_of,
@@ -19,13 +22,10 @@ from ray_sched.code.annotations import (
     item_of_generator,
     result_of,
 )
-from ray_sched.errors import BadMessageError
-from ray_sched.executor.run.invocation import Arguments, BadArgumentsError, Failed, Prepared
-from ray_sched.serialization.values import data_url_of, is_sent_as_bytes, to_json_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
 if TYPE_CHECKING:
-    from ray_sched.code.json_types import ResultType
+    from ray_sched.signatures.json_types import ResultType
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ class FunctionTypes:
     """The types of a function's parameters and result. All methods may run user code, such as validators."""
 
     def __init__(self, signature: inspect.Signature, names: Mapping[str, Any]) -> None:
-        from ray_sched.code.json_types import argument_type, result_type
+        from ray_sched.signatures.json_types import argument_type, result_type
 
         self._signature = signature
         self._parameters = {

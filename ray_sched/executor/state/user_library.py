@@ -6,7 +6,6 @@ import pickle
 from collections.abc import Callable
 from typing import Any, Final
 
-from ray_sched.anna_client import AnnaClient, keys_in, put_as_cloudburst
 from ray_sched.client.connecting import CONNECT_S, reconnect
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.core.catalog.registry import FUNCTIONS
@@ -14,6 +13,7 @@ from ray_sched.core.catalog.releases import DEPLOYED
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KeyMissingError
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.state.value_cache import ValueCache
+from ray_sched.kvs.anna_client import AnnaClient, keys_in, put_as_cloudburst
 from ray_sched.kvs.objects import payload_of, put_pieces
 from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.serialization.values import PROTOCOL, loads_stored, pieces_for_all

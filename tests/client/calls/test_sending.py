@@ -27,7 +27,7 @@ from ray_sched.errors import (
     TimedOutError,
 )
 from ray_sched.kvs.client import KvsClient
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import IS_FINAL, dumps, error_value, failure, from_value
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

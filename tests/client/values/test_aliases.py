@@ -16,7 +16,7 @@ from ray_sched.client.values.aliases import aliases_in
 from ray_sched.client.values.arguments import ArgumentDependencies, without_files
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.values.references import references_of
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 

@@ -11,7 +11,7 @@ from ray_sched.core.executors.executor import Status
 from ray_sched.core.executors.executor_table import NO_EXECUTOR_S
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import BadMessageError, NoSuchDagError
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
 from tests.dags import dag

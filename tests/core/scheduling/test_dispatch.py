@@ -13,7 +13,7 @@ from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.executors.executor_table import NO_EXECUTOR_S
 from ray_sched.core.scheduling.dispatcher import Dispatcher
 from ray_sched.errors import BadMessageError, NoResourcesError
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.dags import dag
 from tests.original import LIMITS

@@ -15,7 +15,7 @@ from ray_sched.core.scheduling.deferral import PATIENCE
 from ray_sched.core.scheduling.rank import Ranker
 from ray_sched.ingress import call_reports
 from ray_sched.policy.default import CLOUDBURST_MISS_S, RETRY_WAIT_S
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.wire import blocks
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.internal_pb2 import CacheEvent

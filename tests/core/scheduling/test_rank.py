@@ -11,7 +11,7 @@ from ray_sched.core.scheduling.deferral import MAX_QUEUES, NESTED_S, REVIEW_S
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress import call_reports
 from ray_sched.policy import Policy, Prefer
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.wire import blocks
 from tests.core.scheduling.timed import Nodes, ip
 from tests.policies import Scripted

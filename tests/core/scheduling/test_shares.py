@@ -4,7 +4,7 @@ import pytest
 
 from ray_sched.core.calls.shares import MAX_UNINDEXED
 from ray_sched.core.catalog.function_settings import FunctionSettings
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.wire.calls_pb2 import Outcome
 from tests.core.scheduling.timed import Nodes
 from tests.world.messages import CHAIN, arguments, header, ids

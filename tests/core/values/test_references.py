@@ -14,7 +14,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from ray_sched.core.values.references import MAX_OPCODES, references_of
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
 
 VECTORS = Path(__file__).parents[2] / "wire" / "vectors.json"

@@ -14,7 +14,7 @@ from unittest import mock
 
 import pytest
 
-from ray_sched.code import served, sources, variables
+from ray_sched.code import sources, variables
 from ray_sched.core.catalog.registry import RUN
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.errors import FunctionNotFoundError
@@ -24,6 +24,7 @@ from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import CannotShareError, LoadedPrograms, Obstacle
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.kvs.lattices import LWW
+from ray_sched.runtime import served
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -214,7 +215,7 @@ def register_model(bench: Bench, key: str) -> None:
     main = [
         "from its_model import load, read",
         "from ray_sched.client.functions import plain",
-        "from ray_sched.code.served import with_settings",
+        "from ray_sched.runtime.served import with_settings",
         "def make(): return plain(with_settings(read, setup=load))",
     ]
     with zipfile.ZipFile(archive, "w") as files:

@@ -13,10 +13,10 @@ from unittest import mock
 
 import pytest
 
-from ray_sched.code import declarations
 from ray_sched.core.catalog.releases import ReleaseLoad
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.run.invocation import call, call_batch
+from ray_sched.releases import declarations
 from ray_sched.wire.apps_pb2 import AppRelease, DeployedFunction, ReleaseSettings
 from ray_sched.wire.calls_pb2 import CallOptions
 from tests.commands import PATIENCE_S

@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from ray_sched.code import release_files
-from ray_sched.code.project import project_of
 from ray_sched.errors import DeployError
 from ray_sched.executor.code.release_copy import ReleaseCopy
+from ray_sched.releases import release_files
+from ray_sched.releases.project import project_of
 from ray_sched.wire.apps_pb2 import ReleaseFiles, ReleaseSettings
 from tests.apps.trees import Tree
-from tests.code.projects import write
 from tests.commands import PATIENCE_S
+from tests.projects import write
 
 ENTER = """
 import json, pathlib, pickle, sys

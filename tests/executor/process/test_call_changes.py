@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.code.served import with_settings
 from ray_sched.runtime import nesting
+from ray_sched.runtime.served import with_settings
 from tests.executor.bench import Bench, chain
 from tests.waiting import eventually
 

@@ -16,11 +16,11 @@ import pytest
 from numpy.typing import ArrayLike, NDArray
 from pydantic import Field
 
-from ray_sched.code import json_types
-from ray_sched.code.json_schemas import schemas_of
-from ray_sched.code.json_types import WrongTypeError, argument_type
-from ray_sched.code.served import with_settings
+from ray_sched.runtime.served import with_settings
 from ray_sched.serialization.values import from_value
+from ray_sched.signatures import json_types
+from ray_sched.signatures.json_schemas import schemas_of
+from ray_sched.signatures.json_types import WrongTypeError, argument_type
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.executor.bench import Bench
 from tests.executor.run.http_calls import Http, Line, as_json

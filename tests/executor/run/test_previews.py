@@ -17,9 +17,9 @@ from uuid import UUID
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.code.around import with_around
-from ray_sched.code.served import with_settings
 from ray_sched.executor.run.previews import MAX_PREVIEW, in_short
+from ray_sched.runtime.around import with_around
+from ray_sched.runtime.served import with_settings
 
 ID = "0b0e7c1e-5a55-4c6b-9d59-3f0c8a1d4711"
 Color = enum.Enum("Color", "RED")

@@ -17,7 +17,7 @@ import pydantic
 import pytest
 
 import ray_sched
-from ray_sched.code.served import with_settings
+from ray_sched.runtime.served import with_settings
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.executor.bench import Bench

@@ -6,8 +6,8 @@ import json
 import pandas as pd
 import pytest
 
-from ray_sched.code.json_types import WrongTypeError, argument_type, result_type
 from ray_sched.serialization.values import to_json_value
+from ray_sched.signatures.json_types import WrongTypeError, argument_type, result_type
 
 
 def read(annotation, given):

@@ -19,7 +19,7 @@ from ray_sched.client.client import Client
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.observe import timeline
 from ray_sched.observe.timeline import Attempt
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from tests.system.conftest import CONFIG
 from tests.system.web_page.navigation import open_tab
 

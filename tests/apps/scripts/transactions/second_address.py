@@ -7,7 +7,7 @@ from bank.tasks import exists
 from django.db import connections
 from helpers import ended, mails
 
-from ray_sched.code.django_databases import describe, is_same
+from ray_sched.releases.django_databases import describe, is_same
 
 connections.settings["default"]["PORT"] = "5432"
 connections.settings["template"] = connections.settings["other"] | {"NAME": "template1", "PASSWORD": "secret"}

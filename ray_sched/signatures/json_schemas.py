@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
 
-from ray_sched.code.core_schemas import argument_schema, result_schema
+from ray_sched.signatures.core_schemas import argument_schema, result_schema
 
 _LOCAL_TIME: Final = r"\d\d:\d\d:\d\d(\.\d+)?$"
 _NULL: Final = {"type": "null"}

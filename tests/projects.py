@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.code.project import Project, project_of
+from ray_sched.releases.project import Project, project_of
 from ray_sched.wire.apps_pb2 import ReleaseSettings
 
 needs_git = pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")

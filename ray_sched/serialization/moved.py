@@ -1,7 +1,7 @@
 """What stored pickles need: the former names of the modules that they refer to, and a former form of errors.
 
 Pickles are not migrated, because the group never unpickles. So a function or class that a release has pickled
-by name keeps that name, and its arguments. `tests/test_moved.py` lists these.
+by name keeps that name, and its arguments. `tests/serialization/test_moved.py` lists these.
 """
 
 from __future__ import annotations
@@ -19,6 +19,9 @@ MOVED: Final = {
     "ray_sched.client.nesting": "ray_sched.runtime.nesting",
     "ray_sched.client.remote_errors": "ray_sched.runtime.remote_errors",
     "ray_sched.cluster.own_group": "ray_sched.cluster.launch.own_group",
+    "ray_sched.code.around": "ray_sched.runtime.around",
+    "ray_sched.code.served": "ray_sched.runtime.served",
+    "ray_sched.pickling": "ray_sched.serialization.pickling",
 }
 
 

@@ -12,10 +12,10 @@ from typing import Any
 import cloudpickle
 import pytest
 
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 from tests.original import REAL_MODULES
 
-VECTORS = Path(__file__).parent / "wire" / "vectors.json"
+VECTORS = Path(__file__).parents[1] / "wire" / "vectors.json"
 PICKLES = {
     entry["name"]: bytes.fromhex(entry["hex"]) for entry in json.loads(VECTORS.read_text())["arguments"]
 }
@@ -40,7 +40,7 @@ def run(code: str, path: Path) -> None:
     code = f"""
 import pickle, sys
 sys.path.insert(0, {str(path)!r})
-from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.reference import CloudburstReference
 recorded = {PICKLES["reference_protocol_4"]!r}
 {code}"""
     subprocess.run([sys.executable, "-c", code], timeout=60, check=True)

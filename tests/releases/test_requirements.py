@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.code.requirements import package_names, read_requirements
 from ray_sched.errors import InvalidArgumentError
+from ray_sched.releases.requirements import package_names, read_requirements
 
 
 def lines_of(folder: Path, content: str | bytes) -> list[str]:
@@ -115,7 +115,7 @@ def test_lines_that_cannot_work_on_another_machine_are_refused(tmp_path: Path, l
 def test_the_groups_packages_and_the_project_are_left_out_with_one_message(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, line: str, kept: list[str]
 ) -> None:
-    with caplog.at_level(logging.INFO, "ray_sched.code.requirements"):
+    with caplog.at_level(logging.INFO, "ray_sched.releases.requirements"):
         assert lines_of(tmp_path, f"a\n{line}") == ["a", *kept]
     (message,) = caplog.messages
     assert message.startswith("Left out of the requirements: ")

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from blake3 import blake3
 
 from ray_sched.code import sources
-from ray_sched.code.project import CODE_SUFFIXES, Project
+from ray_sched.releases.project import CODE_SUFFIXES, Project
 from ray_sched.wire.apps_pb2 import FolderIdentity, ReleaseFile, ReleaseFiles
 from ray_sched.wire.versions import PYTHON
 

@@ -25,10 +25,10 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 import cloudpickle
 
 from ray_sched.errors import OtherPythonError
-from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import arrays, cloudpickle_internals, own_modules, reducers
 from ray_sched.serialization.lazy_annotations import lazy_attributes
 from ray_sched.serialization.pickler import REDUCERS, Pickler
+from ray_sched.serialization.reference import CloudburstReference
 
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
 References = Mapping[int, tuple[str, str]]

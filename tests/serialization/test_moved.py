@@ -22,6 +22,7 @@ STORED_NAMES = {
     "client.state": "Counter SharedDict SharedSet _state_of",
     "client.uploads.forwarder": "Forwarder",
     "cluster.own_group": "start",
+    "code.around": "_enter _enter_async _finished",
     "code.large_variables": "_assembled",
     "code.served": "Served _served",
     "code.variables": "_set",

@@ -11,7 +11,14 @@ from collections.abc import Callable, Mapping
 from types import GenericAlias
 from typing import Any, Final, get_args
 
-from ray_sched.code.annotations import (
+from ray_sched.core.catalog.function_settings import (
+    CLOUDBURST_FUNCTION,
+    NATIVE_CLASS,
+    NATIVE_FUNCTION,
+    Traits,
+)
+from ray_sched.serialization.values import is_sent_as_bytes
+from ray_sched.signatures.annotations import (
     EMPTY,
     alternatives_of,
     callers_signature,
@@ -24,14 +31,7 @@ from ray_sched.code.annotations import (
     names_in,
     result_of,
 )
-from ray_sched.code.type_outlines import OutlineReader, OutlineWriter, is_json_constant
-from ray_sched.core.catalog.function_settings import (
-    CLOUDBURST_FUNCTION,
-    NATIVE_CLASS,
-    NATIVE_FUNCTION,
-    Traits,
-)
-from ray_sched.serialization.values import is_sent_as_bytes
+from ray_sched.signatures.type_outlines import OutlineReader, OutlineWriter, is_json_constant
 
 SIGNATURES: Final = "ray_sched/signatures/"
 """Prefix of the store keys of signatures. The function's name follows."""
@@ -179,7 +179,7 @@ def _described(parameter: inspect.Parameter) -> dict[str, Any]:
 
 def _add_schemas(described: dict[str, Any], types: list[Any], names: Mapping[str, Any]) -> None:
     """Add schemas to a signature. `types` has the parameters' types, and then the result's."""
-    from ray_sched.code.json_schemas import schemas_of
+    from ray_sched.signatures.json_schemas import schemas_of
 
     schemas, described["definitions"] = schemas_of(types[:-1], types[-1], names)
     described["result"] = schemas.pop()

@@ -21,9 +21,9 @@ from contextlib import (
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, TypeVar
 
-from ray_sched.code.served import Served, check_takes_no_arguments, is_generator_function
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.runtime import nesting
+from ray_sched.runtime.served import Served, check_takes_no_arguments, is_generator_function
 
 Around = Callable[[], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]
 A = TypeVar("A", bound=Around)

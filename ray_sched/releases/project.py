@@ -27,12 +27,13 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from ray_sched.code import secret_files, sources
-from ray_sched.code.ignore_rules import GitError, IgnoreRules, PathPattern
+from ray_sched.code import sources
 from ray_sched.config.sizes import size_text
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.kvs.sqlite_connections import SUFFIXES
 from ray_sched.kvs.store_file import APPLICATION_ID
+from ray_sched.releases import secret_files
+from ray_sched.releases.ignore_rules import GitError, IgnoreRules, PathPattern
 from ray_sched.serialization import own_modules
 from ray_sched.wire.apps_pb2 import ReleaseSettings
 

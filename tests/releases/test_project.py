@@ -17,13 +17,13 @@ from click.testing import CliRunner
 
 from ray_sched.cli import key_files
 from ray_sched.cli.apps import deploy
-from ray_sched.code import release_files
-from ray_sched.code.project import MAX_BYTES
 from ray_sched.config import Config
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.store_file import APPLICATION_ID
+from ray_sched.releases import release_files
+from ray_sched.releases.project import MAX_BYTES
 from ray_sched.web.tokens import group_token
-from tests.code.projects import git, names, needs_git, reasons, scanned, write
+from tests.projects import git, names, needs_git, reasons, scanned, write
 
 
 @needs_git

@@ -19,7 +19,7 @@ from collections import abc
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from ray_sched.code.served import Served, is_generator_function
+from ray_sched.runtime.served import Served, is_generator_function
 from ray_sched.serialization.lazy_annotations import read_signature
 
 EMPTY: Final = inspect.Parameter.empty

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.code.projects import git, names, needs_git, reasons, scanned, write
+from tests.projects import git, names, needs_git, reasons, scanned, write
 
 pytestmark = needs_git
 

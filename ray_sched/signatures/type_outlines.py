@@ -21,9 +21,9 @@ import typing
 from collections.abc import Mapping
 from typing import Any, Final
 
-from ray_sched.code.annotations import UNIONS, is_known
 from ray_sched.serialization.json_arrays import ARRAY_CLASSES, name_of
 from ray_sched.serialization.pickler import module_of
+from ray_sched.signatures.annotations import UNIONS, is_known
 
 Outline = list[Any]
 _ANY: Final[Outline] = ["any"]

@@ -15,12 +15,12 @@ import pytest
 from ray_sched.client.functions import plain
 from ray_sched.client.peers.cloudburst import CloudburstPeer
 from ray_sched.client.uploads.registration import Registration
-from ray_sched.code import served
-from ray_sched.code.served import results_of_batch, with_settings
-from ray_sched.code.signatures import signature_of
 from ray_sched.core.catalog import function_settings
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, FunctionSettings
 from ray_sched.errors import BadMessageError
+from ray_sched.runtime import served
+from ray_sched.runtime.served import results_of_batch, with_settings
+from ray_sched.signatures.signature import signature_of
 
 
 def lengths(texts: list[str]) -> list[int | ValueError]:

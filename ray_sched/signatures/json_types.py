@@ -15,15 +15,15 @@ from typing import Any, Final
 from pydantic import ValidationError
 from pydantic_core import SchemaSerializer, SchemaValidator
 
-from ray_sched.code.core_schemas import (
+from ray_sched.serialization.json_bodies import FREE_MEMORY_BYTES, MEMORY_PER_BYTE
+from ray_sched.serialization.values import json_of, plain_of
+from ray_sched.signatures.core_schemas import (
     argument_schema,
     has_arrays,
     parts_of,
     result_schema,
     with_decimals_from,
 )
-from ray_sched.serialization.json_bodies import FREE_MEMORY_BYTES, MEMORY_PER_BYTE
-from ray_sched.serialization.values import json_of, plain_of
 
 MAX_PROBLEMS: Final = 20
 _MAX_LISTED: Final = 10_000

@@ -21,9 +21,9 @@ from typing import Annotated, Any, Final, NamedTuple
 from pydantic import ConfigDict, TypeAdapter
 from pydantic_core import PydanticCustomError, core_schema
 
-from ray_sched.code.annotations import UNIONS, is_known
 from ray_sched.serialization.json_arrays import ARRAY_CLASSES, array_schema, item_schema, name_of, scalar_of
 from ray_sched.serialization.values import json_of
+from ray_sched.signatures.annotations import UNIONS, is_known
 
 logger = logging.getLogger(__name__)
 

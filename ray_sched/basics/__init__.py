@@ -1,0 +1,1 @@
+"""Replacements for functions of the standard library, which every folder may use."""
