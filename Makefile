@@ -167,7 +167,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python -m benchmarks $(ARGS)
 
 bench-released: $(VENV)/.installed-dev $(PACKAGES)/.installed
-	$(BIN)/python -m benchmarks.commits $(ARGS)
+	$(BIN)/python -m benchmarks.released.commits $(ARGS)
 
 # --- Files ---
 

@@ -11,25 +11,16 @@ from contextlib import ExitStack, closing
 from itertools import chain
 from typing import Any, Final
 
-from benchmarks import (
-    broadcast,
-    graphs,
-    grid_search,
-    interfaces,
-    large_values,
-    maps,
-    pipeline,
-    report,
-    starts,
-    sweeps,
-    two_machines,
-    users,
-)
-from benchmarks.bench import Bench, Result, Settings, is_chosen
-from benchmarks.load import StalledError
-from benchmarks.rows import ROWS
-from benchmarks.scheduler import NoReplyError
-from benchmarks.stage import start_large, start_small
+from benchmarks.calls import graphs, grid_search, interfaces, maps, sweeps, users
+from benchmarks.data import broadcast, large_values, two_machines
+from benchmarks.groups import starts
+from benchmarks.harness import report
+from benchmarks.harness.bench import Bench, Result, Settings, is_chosen
+from benchmarks.harness.scheduler import NoReplyError
+from benchmarks.ingress import chains
+from benchmarks.ingress.load import StalledError
+from benchmarks.ingress.rows import ROWS
+from benchmarks.ingress.stage import start_large, start_small
 
 QUICK: Final = Settings(rounds=5, duration_s=0.25, warm_up_s=0.1)
 FULL: Final = Settings(rounds=15, duration_s=0.27, warm_up_s=0.1)
@@ -56,7 +47,7 @@ def main() -> int:
             print(report.line(result), flush=True)
         if not options.quick:
             for result in chain(
-                pipeline.measure(settings, options.only),
+                chains.measure(settings, options.only),
                 starts.measure(options.only, options.rounds),
                 maps.measure(options.only),
                 sweeps.measure(options.only),

@@ -1,4 +1,4 @@
-"""An Ingress and an executor do not grow. `benchmarks/soak.py` tests a whole group, and for longer."""
+"""An Ingress and an executor do not grow. `benchmarks/groups/soak.py` tests a whole group, and for longer."""
 
 from __future__ import annotations
 

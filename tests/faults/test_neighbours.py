@@ -1,4 +1,4 @@
-"""Programs that take much do not harm others. `benchmarks/neighbours.py` compares the latencies."""
+"""Programs that take much do not harm others. `benchmarks/groups/neighbours.py` compares the latencies."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.machines import HEAD
+from benchmarks.harness.machines import HEAD
 from tests.guarantees.calls import note, wait_for
 
 MB = 1_000_000

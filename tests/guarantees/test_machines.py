@@ -19,7 +19,7 @@ from typing import NamedTuple
 import pytest
 
 import ray_sched
-from benchmarks.machines import HEAD, LACKING, Machine, Network, are_possible
+from benchmarks.harness.machines import HEAD, LACKING, Machine, Network, are_possible
 from ray_sched.client.client import Client
 from ray_sched.config import Constants
 from tests.guarantees.calls import SLOW_S, Calls, each, lines, note, outcome, wait_for

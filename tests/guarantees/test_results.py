@@ -27,7 +27,7 @@ import numpy as np
 import pytest
 
 import ray_sched
-from benchmarks.machines import HEAD, LACKING, Network, are_possible, link_bytes, set_link
+from benchmarks.harness.machines import HEAD, LACKING, Network, are_possible, link_bytes, set_link
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.cli import key_files
 from ray_sched.client.client import Client

@@ -27,7 +27,7 @@ from schemathesis.checks import not_a_server_error
 from schemathesis.errors import InvalidSchema
 from schemathesis.specs.openapi import checks
 
-from benchmarks.http_bodies import SHAPES
+from benchmarks.apps.http_bodies import SHAPES
 from ray_sched import HttpError
 from ray_sched.client.client import Client
 from ray_sched.cluster import names
@@ -204,7 +204,7 @@ def test_no_response_contradicts_the_document(http: httpx.Client, client: Client
 def test_large_bodies_take_little_memory_and_hold_up_nobody(
     http: httpx.Client, client: Client, group: Group
 ) -> None:
-    """`python -m benchmarks.http_bodies` does this at the default limit, and measures the times."""
+    """`python -m benchmarks.apps.http_bodies` does this at the default limit, and measures the times."""
 
     def post(content: Any, content_type: str) -> int:
         with httpx.Client(base_url=ADDRESS, headers=HEADERS, timeout=WAIT_S) as other:

@@ -4,7 +4,7 @@ A *run* consists of *stages*, and a stage begins when the one before it has ende
 submitted one after the other, without waiting. An executor or a node may fail, slow down or recover.
 
 The oracle has only the healthy executors, and no overhead. It gets the attempts that the scheduler has made,
-in the scheduler's order. `benchmarks/guesses.py` runs the same stages on real processes.
+in the scheduler's order. `benchmarks/scheduling/guesses.py` runs the same stages on real processes.
 """
 
 from __future__ import annotations

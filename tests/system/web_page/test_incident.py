@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import APIResponse, Page, expect
 
 import ray_sched
-from benchmarks.failed_jobs import copy_failed_job
+from benchmarks.jobs.failed_jobs import copy_failed_job
 from ray_sched import local
 from ray_sched.client.client import Client
 from tests.system.web_page.navigation import open_tab, wait_for_tab

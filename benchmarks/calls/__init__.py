@@ -1,0 +1,1 @@
+"""Calls, maps and graphs as programs make them."""

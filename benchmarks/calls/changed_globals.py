@@ -1,0 +1,65 @@
+"""A sweep that changes one global variable between maps, next to joblib's own processes (loky).
+
+    python -m benchmarks.calls.changed_globals
+
+The maps run in a script in a folder of its own. Both pools have three workers, and take turns.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from statistics import median
+from typing import Any, Final
+
+from joblib.externals.loky import get_reusable_executor
+
+import ray_sched
+
+WORKERS: Final = 3
+ITEMS: Final = 12
+scale = 0
+samples: list[float] = []
+
+
+def scaled(item: int) -> float:
+    return scale * item + len(samples)
+
+
+def compare(pools: dict[str, Any], rounds: int) -> bool:
+    """Print a row, and return whether ray_sched takes at most loky's time."""
+    global scale
+    wall_s: dict[str, list[float]] = {name: [] for name in pools}
+    for _ in range(1 + rounds):
+        scale += 1
+        for name in sorted(pools, reverse=bool(scale % 2)):
+            began = time.perf_counter()
+            results = [*pools[name].map(scaled, range(ITEMS))]
+            wall_s[name].append(time.perf_counter() - began)
+            assert results == [*map(scaled, range(ITEMS))]
+    ours, loky = (median(wall_s[name][1:]) * 1e3 for name in ("ours", "loky"))
+    print(f"beside {len(samples):,} numbers: {ours:.1f} ms, loky {loky:.1f} ms, {ours / loky:.2f} times")
+    return ours <= loky
+
+
+def measure() -> int:
+    within = []
+    with ray_sched.start(executors=WORKERS) as client, get_reusable_executor(WORKERS) as loky:
+        assert client.group is not None and client.group.url  # waits until the last actors have started
+        for count, rounds in (0, 100), (10_000, 40), (800_000, 5):
+            samples[:] = [each / 2 for each in range(count)]
+            within.append(compare({"ours": client, "loky": loky}, rounds))
+    return 0 if all(within) else 1
+
+
+def run_as_script() -> int:
+    """Run a copy of this file, and return its exit status."""
+    with tempfile.TemporaryDirectory() as folder:
+        return subprocess.call([sys.executable, shutil.copy(__file__, folder)], cwd=folder)
+
+
+if __name__ == "__main__":
+    sys.exit(run_as_script() if __package__ else measure())

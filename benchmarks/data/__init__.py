@@ -1,0 +1,1 @@
+"""Large values, on one machine and between several."""

@@ -1,9 +1,0 @@
-"""The job of `benchmarks/io_jobs.py`. It imports neither rival, so that their memory can be compared."""
-
-import os
-from urllib.request import urlopen
-
-
-def fetch(url: str) -> int:
-    with urlopen(url):
-        return os.getpid()

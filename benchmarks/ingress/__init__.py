@@ -1,0 +1,1 @@
+"""The scheduler alone, under loads of wire messages."""

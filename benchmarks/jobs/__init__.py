@@ -1,0 +1,1 @@
+"""Jobs on disk, and Django's tasks."""

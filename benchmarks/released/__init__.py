@@ -1,0 +1,1 @@
+"""The main rows, next to the last release."""

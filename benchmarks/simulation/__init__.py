@@ -1,0 +1,1 @@
+"""The simulation and the timeline, next to real groups."""
