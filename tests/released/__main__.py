@@ -37,7 +37,7 @@ def reworded(text: str, phrases: dict[str, str] = REWORDED) -> str:
     return re.sub("|".join(map(re.escape, longest_first)), lambda found: phrases[found[0]], text)
 
 
-def extract(commit: str, folder: Path) -> None:
+def extract(commit: str, moved: dict[str, str], folder: Path) -> None:
     archive = subprocess.run(
         ["git", "archive", commit, *TAKEN], cwd=ROOT, stdout=subprocess.PIPE, check=False
     )
@@ -47,7 +47,7 @@ def extract(commit: str, folder: Path) -> None:
     (folder / "build").mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     for file in (*folder.rglob("*.py"), *folder.rglob("*.md")):  # before the links to the present files exist
-        file.write_text(reworded(file.read_text("utf-8")), "utf-8")
+        file.write_text(reworded(file.read_text("utf-8"), REWORDED | moved), "utf-8")
     (folder / "build/packages").symlink_to(ROOT / "build/packages")
     (folder / "ray_sched").symlink_to(ROOT / "ray_sched")  # some tests read the package's files
     shutil.copy(HERE / "plugin.py", folder / "tests/released_plugin.py")
@@ -62,7 +62,7 @@ def main() -> None:
     options, for_pytest = parser.parse_known_args()
     release = RELEASES[options.release]
     folder = ROOT / "build/released" / options.release
-    extract(release["commit"], folder)
+    extract(release["commit"], release.get("moved", {}), folder)
     for file in release.get("removed", ()):
         (folder / file).unlink()
     (folder / "release.yaml").write_text(yaml.safe_dump(release))

@@ -13,6 +13,10 @@
   commit: f56f9b50
   moved:
     ray_sched.client.peers.older: ray_sched.client.peers.cloudburst
+    ray_sched.code.django_databases: ray_sched.releases.django_databases
+    ray_sched.code.project: ray_sched.releases.project
+    ray_sched.code.release_files: ray_sched.releases.release_files
+    ray_sched.reference: ray_sched.serialization.reference
   corrected:
     a script's functions share no cache and no object of its classes, and the check for changes never stops:
       - tests/programs/test_kernel.py::test_cells_work_like_a_module
