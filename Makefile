@@ -118,7 +118,8 @@ test-cluster: $(VENV)/.installed-dev $(FOR_MACHINES) $(if $(QUICK),,$(FOR_KUBERN
 
 # What depends on the version of Python or of a library: pickles, captured code, the executor, the web server,
 # thread counts, spans, autoscalers, Django, Dask and joblib. The tests in `programs` share one real group.
-VERSION_TESTS := tests/serialization tests/code tests/executor/run tests/executor/code tests/web \
+VERSION_TESTS := tests/serialization tests/code tests/releases tests/runtime/test_served.py \
+	tests/executor/run tests/executor/code tests/web \
 	tests/client/test_versions.py tests/core/jobs tests/kvs/test_client.py tests/cli/test_arguments.py \
 	$(addprefix tests/executor/,$(addsuffix .py,test_spans process/test_call_settings process/test_thread_settings)) \
 	tests/deploy/test_autoscaler.py \

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 else:  # type checkers would accept any name
     _MODULES = {
         "Client": "client.client",
-        "CloudburstReference": "reference",
+        "CloudburstReference": "serialization.reference",
         "Config": "config",
         "Continuation": "client.request_builders",
         "CurrentCall": "runtime.current_call",

@@ -235,3 +235,7 @@ def test_an_executor_starts_with_the_client_and_without_opentelemetry() -> None:
     program = "import sys, ray_sched.executor.executor_server; print(*sys.modules)"
     loaded = {*subprocess.check_output([sys.executable, "-c", program], text=True).split()}
     assert "ray_sched.client.client" in loaded and "opentelemetry" not in loaded
+
+
+def test_each_name_that_the_package_exports_can_be_imported() -> None:
+    assert all(hasattr(ray_sched, name) for name in dir(ray_sched))

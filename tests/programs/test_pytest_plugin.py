@@ -19,7 +19,7 @@ UNUSED = """
 import sys
 def test_imports():
     loaded = {name for name in sys.modules if name.startswith(("ray", "zmq", "cloudpickle"))}
-    parts = "errors", "moved", "pytest_plugin", "import_log"
+    parts = "errors", "pytest_plugin", "code", "code.import_log", "serialization", "serialization.moved"
     assert loaded == {"ray_sched", *(f"ray_sched.{part}" for part in parts)}
 """
 
