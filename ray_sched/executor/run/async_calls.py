@@ -202,7 +202,7 @@ class AsyncCalls:
 
         def begin() -> None:
             adopt_locals()
-            call.task = loop.create_task(work)
+            call.task = loop.create_task(self._run_task(call, work))
             call.task.add_done_callback(partial(self._on_task_done, call))
             loop.call_soon(self._on_started)
 
@@ -385,7 +385,15 @@ class AsyncCalls:
             if not self.starting:  # one report serves all tasks that start together
                 self._report_change()
 
+    async def _run_task(self, call: AsyncCall, work: Coroutine[Any, Any, Any]) -> None:
+        """Pickle the result in the task's last step. After that, another task may change its objects."""
+        result = await work
+        call.has_returned = True
+        with self._lock:
+            self._end(call, result)
+
     def _on_task_done(self, call: AsyncCall, task: asyncio.Task[Any]) -> None:
+        """End a task that was cancelled or has raised an error, and report the end of any task."""
         result = _result_of(call, task.result)
         with self._lock:
             self._end(call, result)
@@ -453,9 +461,14 @@ def _cancel(call: AsyncCall) -> None:
         return
     wrapper = cast(Coroutine[Any, Any, Any], task.get_coro())
     if not task.done() and inspect.getcoroutinestate(wrapper) == inspect.CORO_CREATED:
-        for unstarted in filter(inspect.iscoroutine, inspect.getcoroutinelocals(wrapper).values()):
-            unstarted.close()
+        _close_arguments(wrapper)
     task.cancel()
+
+
+def _close_arguments(wrapper: Coroutine[Any, Any, Any]) -> None:
+    for unstarted in filter(inspect.iscoroutine, inspect.getcoroutinelocals(wrapper).values()):
+        _close_arguments(unstarted)
+        unstarted.close()
 
 
 async def _with_locals(work: Coroutine[Any, Any, Any]) -> Any:

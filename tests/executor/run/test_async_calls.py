@@ -66,3 +66,21 @@ def test_a_task_that_is_stopped_before_its_first_step_gives_no_warning(
     gc.collect()
     assert not has_run.is_set()
     assert not [each for each in recwarn if "never awaited" in str(each.message)]
+
+
+reused, arrived, all_there = [0], [], asyncio.Event()
+
+
+async def fill(number: int) -> list[int]:
+    arrived.append(number)
+    if len(arrived) == 3:
+        all_there.set()
+    await all_there.wait()  # so the tasks end in one turn of the loop
+    reused[0] = number
+    return reused
+
+
+def test_a_result_is_pickled_before_another_task_changes_it() -> None:
+    with local_group({"executor.count": 1}):
+        futures = [*map(ray_sched.function(fill), range(3))]
+        assert [each.result(WAIT_S) for each in futures] == [[0], [1], [2]]
