@@ -255,7 +255,9 @@ class Captured:
             self.variables[generic._replace(name="registry")] = vars(function)["registry"]
         title = f"{function.__module__}:{function.__qualname__}"
         self._watch(vars(function), vars(function))
-        for name in ("__code__", "__defaults__", "__kwdefaults__"):
+        if function.__kwdefaults__:
+            self._watch(function.__kwdefaults__, function.__kwdefaults__)
+        for name in ("__code__", "__defaults__", "__kwdefaults__", "__doc__"):
             self._follow(partial(getattr, function, name))
         for cell in function.__closure__ or ():
             self._follow(partial(_content, cell))
@@ -300,8 +302,8 @@ class Captured:
                 self._found(str(place), member, _WHOLE)
                 self.variables[owner._replace(name=name)] = member
             if kind is not FunctionType and hasattr(kind, "__get__") and not issubclass(kind, HasFunction):
-                inner = [attribute_of(member, accessor) for accessor in ACCESSORS]
-                self._left += [kind, *filter(is_code, inner)]
+                is_pickled = not owner and is_own(str(kind.__module__))
+                self._left += [kind, member] if is_pickled else [kind, *_code_in_descriptor(member)]
                 if kind not in (staticmethod, classmethod):
                     continue
             elif is_code(member) or is_setting(cls, name, member):
@@ -320,6 +322,8 @@ class Captured:
         """Follow the attributes of an enum's member. A pickle of the member has only its value."""
         member = cls[name]
         self._watch(vars(member), attributes)
+        if not of_class:
+            self._left.append(member._value_)
         if not attributes or member.name != name:
             return
         owner = self._owner(of_class and (of_class.module, f"{of_class.owner}.{name}"), member)
@@ -344,8 +348,7 @@ class Captured:
         self._namespaces.append(variables)
         self._sizes.append(len(variables))
         for name in [*names]:
-            if not is_special(name) or is_code(variables.get(name)):
-                self._follow(partial(variables.get, name, MISSING))
+            self._follow(partial(variables.get, name, MISSING))
 
     def _read_from(self, module: ModuleType, paths: Collection[Path]) -> None:
         if not is_own(getattr(module, "__name__", "")) or module.__name__ == "__main__":
@@ -463,6 +466,19 @@ class _Nowhere:
 
     def write(self, content: Any) -> None:
         self.size += len(content)
+
+
+def _code_in_descriptor(descriptor: Any) -> list[Any]:
+    """Return the functions that a descriptor keeps under any name, also within other descriptors."""
+    left, seen = [descriptor], dict[int, Any]()
+    while left:
+        if id(each := left.pop()) not in seen and hasattr(type(each), "__get__"):
+            seen[id(each)] = each
+            if not is_code(each):
+                left += (attribute_of(each, "__dict__") or {}).values()
+                left += [attribute_of(each, accessor) for accessor in ACCESSORS]
+    held = [attribute_of(descriptor, accessor) for accessor in ACCESSORS]
+    return [*filter(is_code, [*held, *seen.values()])]
 
 
 def _is_patch(place: Place, member: Any) -> bool:

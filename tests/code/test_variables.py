@@ -31,6 +31,13 @@ for way in ways:
 """
 PROGRAMS = {
     "every way to a variable": WAYS,
+    "a cached method reads a variable": """
+class Shop:
+    @functools.cache
+    def price(self): return settings.scale
+for settings.scale in (10, 20):
+    same(lambda: Shop().price())
+""",
     "two functions use one module": "settings.scale, settings.offset = 10, 5\nsame(steps.outer, 2)",
     "an object that two variables contain, until one gets an equal one": """
 import holders

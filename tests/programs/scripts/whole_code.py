@@ -1,6 +1,7 @@
 """A call never sees a state that the program has not had. A notebook runs the same cells."""
 
 # %% the start
+import enum
 import functools
 import os
 import time
@@ -370,6 +371,70 @@ class Square(Shape):
 with warnings.catch_warnings(record=True) as caught:
     client.submit(lambda: len(Shape.__subclasses__())).result()
 assert ["may lack Square" in str(each.message) for each in caught] == [True]
+
+
+# %% a method reads a global variable behind any descriptor
+class Computed:
+    def __init__(self, method):
+        self.method, self.times = method, 1
+
+    def __get__(self, instance, owner):
+        return self.method(owner) * self.times
+
+
+class Shop:
+    @functools.cache  # noqa: B019
+    def price(self):
+        return price
+
+    @classmethod
+    @functools.lru_cache(maxsize=2)
+    def fee(cls):
+        return fee
+
+    @Computed
+    def tax(cls):
+        return tax
+
+
+price = fee = tax = 1
+bill = client.function(lambda: (Shop().price(), Shop.fee(), Shop.tax))
+assert bill().result() == (1, 1, 1)
+price = 2
+assert bill().result() == (2, 1, 1)
+fee = 3
+assert bill().result() == (2, 3, 1)
+tax = 4
+assert bill().result() == (2, 3, 4)
+vars(Shop)["tax"].times = 10
+assert bill().result() == (2, 3, 40)
+
+
+# %% the program changes a part of a definition
+class Plan(enum.Enum):
+    PRO = {"price": 1}  # noqa: RUF012
+
+
+class Table:
+    __tablename__ = "old"
+
+
+def described(*, size=1):
+    """old"""
+    return size, described.__doc__, Plan.PRO.value["price"], Table.__tablename__
+
+
+for change in (
+    lambda: None,
+    lambda: described.__kwdefaults__.update(size=2),
+    lambda: setattr(described, "__doc__", "new"),
+    lambda: Plan.PRO.value.update(price=2),
+    lambda: setattr(Table, "__tablename__", "new"),
+):
+    for _ in range(2):  # the first pickle of a class adds an attribute, which looks like a change
+        client.submit(described).result()
+    change()
+    assert client.submit(described).result() == described()
 
 # %% a sweep frees its earlier versions
 samples, settings = [each / 2 for each in range(800_000)], {"number": 0}
