@@ -86,6 +86,8 @@ class Machine:
         store = self._world.store
         if name not in self.folder:
             return pb.KeptBlob(name=name, is_missing=True)
+        if not store.full_until and self._world.rng.random() < 0.3:  # otherwise, the two hardly ever meet
+            store.fill(self._world.now + 0.5)
         if self._world.now < max(store.down_until, store.full_until):
             self._world.seen["the store refuses a large result"] += 1
             return pb.KeptBlob(name=name, error="it is full")

@@ -15,6 +15,7 @@ MAY_UNPICKLE = {
     "executor/": "runs the users' code",
     "client/": "reads a client's results and keys",
     "code/": "sends functions from clients to executors",
+    "signatures/annotations.py": "evaluates the annotations of loaded functions",
     "runtime/": "raises remote errors in clients",
     "kvs/anna_client.py": "reads values for Cloudburst's clients and functions",
     "kvs/objects.py": "reads values for clients and functions",
