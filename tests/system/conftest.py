@@ -39,6 +39,7 @@ NEED_PROCESSES = {
     "test_map_with_retries_is_complete_even_if_executors_die": "a function ends its process",
     "test_a_crash_fails_only_the_call_that_ran": "a function ends its process",
     "test_an_executor_dies_while_it_streams": "a function ends its process",
+    "test_unread_large_items_survive_their_executor": "a function ends its process",
     "test_a_call_that_ends_its_executor_costs_itself_alone": "a function ends its process",
 }
 """The exceptions, with their reasons."""
