@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import ray_sched
 
@@ -21,8 +21,12 @@ class Order(NamedTuple):
     fault_interval: tuple[float, float]
 
 
-def attempt(order: Order, *parents: None) -> None:
-    """Sleep, and append a line about this attempt to the log."""
+def attempt(fields: tuple[Any, ...], *parents: None) -> None:
+    """Sleep, and append a line about this attempt to the log.
+
+    It takes the fields of an `Order`: the arguments of a named function would each carry the class's code.
+    """
+    order = Order(*fields)
     began, (_, executor) = time.monotonic(), ray_sched.library().getid()
     is_faulty = executor in order.faulty and order.fault_interval[0] <= began < order.fault_interval[1]
     seconds, fails = order.faulty_outcome if is_faulty else order.outcome
