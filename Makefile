@@ -1,6 +1,7 @@
 # All commands for people and CI. Each installs what it needs, by the rules in requirements/install.mk.
 #   make demo            start a cluster, run functions and a DAG, stop it
 #   make check           check style, types, generated code and documentation
+#   make test-quick      run the tests that need no process, without the long searches
 #   make test            run test-local, and the tests that are marked neither `slow` nor `nightly`
 #                        (MARKS=slow runs the tests with that mark instead; ARGS="tests/core -k name" goes to pytest)
 #   make nightly         run the tests that are marked `nightly`, test-released, Python 3.12, and the long random searches
@@ -33,8 +34,8 @@
 include requirements/install.mk
 
 .DEFAULT_GOAL := check
-.PHONY: demo check test nightly test-local test-metrics test-deploy test-cluster test-lowest test-latest test-released \
-	faults fuzz bench bench-released docs build lock proto reference page prepare clean
+.PHONY: demo check test test-quick nightly test-local test-metrics test-deploy test-cluster test-lowest test-latest \
+	test-released faults fuzz bench bench-released docs build lock proto reference page prepare clean
 
 demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py
@@ -92,6 +93,12 @@ else
 		$(addprefix --ignore=,$(METRICS_TESTS) $(DEPLOY_TESTS) $(CLUSTER_TESTS) $(BUDGET_TESTS))
 	$(BIN)/python -m pytest -q $(PLUGINS) $(BUDGET_TESTS)
 endif
+
+QUICK_TESTS := $(addprefix tests/,core scenarios journal serialization runtime observe basics test_errors.py)
+SEARCHES := $(addprefix tests/core/,jobs/test_ledger.py $(patsubst %,scheduling/test_%.py,guesses health mixes sizes))
+
+test-quick: $(VENV)/.installed-dev
+	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "$(FAST)" $(addprefix --ignore=,$(SEARCHES)) $(QUICK_TESTS)
 
 # The seeds differ from day to day. A failure prints its seed. The instructions for AWS require Python 3.12.
 nightly: export SEED ?= $(shell date +%y%j)000
