@@ -150,6 +150,7 @@ def main() -> None:
         with Scheduler(IP, EXECUTORS) as group:
             group.await_executors(EXECUTORS)
             with ray_sched.connect(IP) as client, distributed.Client(host="127.0.0.1", **workers) as rival:
+                [*client.map(sleeper("warm_up"), [2.0] * EXECUTORS)]  # the model starts no process either
                 ratios = [compare(file, client, rival, options) for file in files]
     first, later = map(statistics.mean, zip(*ratios, strict=True))
     print(Check("the first run on average, times the model", first, FIRST_LIMIT, at_least=False))
