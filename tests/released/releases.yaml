@@ -33,6 +33,13 @@
     it reads the source tree:
       - tests/system/test_examples.py::test_the_files_of_the_architecture_page_exist
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
+    it fakes a group that is older than requirements, which the protocol number now refuses:
+      - tests/apps/test_requirements.py::test_a_group_that_would_ignore_requirements_gets_no_release
+    it waits for an internal channel with select.select, which fails beside the sockets of other tests:
+      - tests/wire/test_local_channels.py::test_messages_of_any_size_arrive_whole_and_in_order
+      - tests/wire/test_local_channels.py::test_a_peer_that_does_not_read_is_refused_further_messages_and_loses_no_earlier_one
+      - tests/wire/test_local_channels.py::test_the_last_messages_are_read_before_the_end
+      - tests/wire/test_local_channels.py::test_a_peer_names_its_address_first_and_another_user_is_not_admitted
     it deploys a ZIP archive, as only a client of 0.3 did:
       - tests/apps/test_folders.py::test_the_archive_of_an_earlier_version_runs_and_can_be_returned_to
     its fake executors are silent, and with a peer a deletion now waits for silent executors:
@@ -42,4 +49,10 @@
     it gives Ray the result of an internal function, but Ray now gets only a lock:
       - tests/apps/test_requirements.py::test_ray_accepts_a_remote_requirements_file
 
-reworded: {}
+reworded:
+  # The fake executor checks that two fields of the protocol of 0.2 are empty. They no longer exist.
+  "message.name and not message.calls and not message.cancel": message.name
+  # The runner links the package into the release's folder, and an app's executor follows that link.
+  "ray.__version__, ray_sched.__file__)": "ray.__version__, str(Path(ray_sched.__file__).resolve()))"
+  '"errors", "moved", "pytest_plugin", "import_log"':
+    '"errors", "pytest_plugin", "code", "code.import_log", "serialization", "serialization.moved"'
