@@ -27,6 +27,8 @@ TAKEN = ("tests", "docs", "examples", "benchmarks", "README.md", "pyproject.toml
 """All that the tests read. The present package takes the place of the release's own."""
 BLACK_BOX = ("tests/system", "tests/programs", "tests/apps", "tests/wire")
 """These use a real group through the API, the commands, HTTP and the wire protocol."""
+OF_INTERNAL_PARTS = ("tests/actors/in_process.py", "tests/system/web_page/fake_group.py")
+"""These have no test, and build groups from parts that have changed. The present files replace them."""
 
 
 def reworded(text: str, phrases: dict[str, str] = REWORDED) -> str:
@@ -51,9 +53,8 @@ def extract(commit: str, moved: dict[str, str], folder: Path) -> None:
     (folder / "build/packages").symlink_to(ROOT / "build/packages")
     (folder / "ray_sched").symlink_to(ROOT / "ray_sched")  # some tests read the package's files
     shutil.copy(HERE / "plugin.py", folder / "tests/released_plugin.py")
-    # This module has no test. It builds a group from internal parts, which have changed.
-    for old in folder.glob("tests/*/in_process.py"):
-        shutil.copy(ROOT / "tests/actors/in_process.py", old)
+    for file in OF_INTERNAL_PARTS:
+        shutil.copy(ROOT / file, folder / file)
 
 
 def main() -> None:
