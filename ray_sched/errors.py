@@ -145,9 +145,7 @@ class Retry(RaySchedError):
     after_s: float | None = None
 
     def __init__(self, reason: str = "", *, after_s: float | None = None) -> None:
-        from ray_sched.basics.plain_numbers import (
-            plain_number,  # `import ray_sched` loads as little as it can
-        )
+        from ray_sched.basics.plain_numbers import plain_number  # here, to keep `import ray_sched` small
 
         after_s = plain_number(after_s)
         is_number = isinstance(after_s, (int, float)) and not isinstance(after_s, bool)

@@ -125,9 +125,8 @@ class Policy:
             return None
         failed_nodes = {each.node for each in call.failed_on}
         better = candidates.where(lambda each: each.node not in failed_nodes)
-        may_leave_node = (
-            better.all if len({*failed}) > 1 else better.free
-        )  # one failure says little of a node
+        # One failure says little about a node, so the retry leaves it only for a free executor.
+        may_leave_node = better.all if len({*failed}) > 1 else better.free
         if not may_leave_node or sum(each.miss_s for each in call.inputs) > accepted_s:
             better = candidates.where(lambda each: each.name not in failed)
         if better.free:

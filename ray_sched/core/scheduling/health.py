@@ -34,7 +34,8 @@ from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 
 FACTOR: Final = 3
-"""For rule 3. Also, a slow run is this multiple of the median, and a backoff of the age of its suspicion."""
+"""The factor of rule 3. A slow run takes this many times the median. A backoff is this many times as long as
+its suspicion has lasted."""
 MAX_LIMIT: Final = 160
 PATIENCE_S: Final = 1.0
 MAX_BACKOFF_S: Final = 30.0

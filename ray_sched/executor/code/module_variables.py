@@ -54,8 +54,8 @@ from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickling import is_generic, is_script
 
 CheckChange = Callable[[bool], None]
-"""Raises if the epoch must not end now. With True, the call had better run in another process: it would take
-turns with its caller, and each turn clears the caches."""
+"""Raises if the epoch must not end now. The argument says whether ending it is costly: a nested call and its
+caller would take turns, and each turn clears the caches. Such a call may be sent to another process."""
 
 
 class _Unit(NamedTuple):
