@@ -27,7 +27,7 @@ from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.program_notices import ProgramNotices
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
-from ray_sched.executor.process import alarm, memory_guard, previous_process
+from ray_sched.executor.process import alarm, leftovers, memory_guard, previous_process
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.executor.process.exit_hooks import ExitHooks
 from ray_sched.executor.run.argument_reader import ArgumentReader
@@ -113,6 +113,7 @@ class Components(ExecutorBase):
         self.exit_hooks = ExitHooks()
         self.read_memory_limit()
         if owns_process:
+            leftovers.merge_freed_blocks()
             self.exit_hooks.install(is_app=isinstance(release, LoadedRelease))
             self.previous_end = previous_process.take_over(self._guarded_path).outcome()
             self.prints.capture()

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import multiprocessing
 import subprocess
-import threading
 from typing import Final
 
 IDLE_S: Final = 2.0
 """An executor returns free memory after this time without work."""
-MAX_HEAPS: Final = 32
-"""How many heaps of ended threads are shortened."""
-_MERGED_BYTES: Final = 100_000
-"""glibc shortens a heap when it frees a block of this size."""
+_M_MXFAST: Final = 1
+"""The parameter of mallopt(3) that limits the size of the blocks in fastbins."""
+
+
+def merge_freed_blocks() -> None:
+    """Turn glibc's fastbins off, so that a thread's heap shrinks when the thread ends.
+
+    An ended thread leaves its last small blocks in them. One such block keeps the whole heap below it,
+    and `malloc_trim` does not shorten the heaps of threads.
+    """
+    if set_option := getattr(ctypes.CDLL(None), "mallopt", None):
+        set_option(_M_MXFAST, 0)
 
 
 def release_memory() -> None:
@@ -25,27 +31,6 @@ def release_memory() -> None:
     """
     if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         trim(0)
-        _shorten_heaps()
-
-
-def _shorten_heaps() -> None:
-    """Free a block in the heaps of ended threads, whose ends `malloc_trim` leaves. New threads get those."""
-    has_freed, may_end = threading.Semaphore(0), threading.Event()
-
-    def free_a_block() -> None:
-        bytes(_MERGED_BYTES)
-        has_freed.release()
-        may_end.wait()  # or the next thread would get the same heap
-
-    threads = []
-    with contextlib.suppress(RuntimeError):  # the process may have no more threads
-        for _ in range(MAX_HEAPS):
-            (thread := threading.Thread(target=free_a_block, name="heaps", daemon=True)).start()
-            threads.append(thread)
-            has_freed.acquire()
-    may_end.set()
-    for thread in threads:
-        thread.join()
 
 
 def reap_children() -> None:

@@ -12,7 +12,7 @@ from tests.commands import PATIENCE_S, START_TIMEOUT
 
 @pytest.mark.slow
 def test_an_idle_executor_keeps_no_memory_of_a_functions_own_threads(tmp_path: Path) -> None:
-    """This needs a new executor, because glibc keeps more in any process that has freed a larger block."""
+    """This needs a new executor, because each heap keeps twice the largest block that was ever freed."""
     command = [sys.executable, str(Path(__file__).with_name("scripts") / "freed_memory.py")]
     environment = os.environ | START_TIMEOUT | {"RAY_SCHED_STATE_DIR": str(tmp_path)}
     subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=PATIENCE_S)
