@@ -28,19 +28,20 @@ with without_collections():
 
     from ray_sched.client import connecting
 from ray_sched.client import mocked_clocks
-from ray_sched.cluster import actor_runtime, local_mode, names
+from ray_sched.cluster import local_mode, names
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.group import Group, OnReady
 from ray_sched.cluster.launch import config_loading, ray_cluster
 from ray_sched.cluster.launch.bound_ports import check_free
 from ray_sched.cluster.launch.own_group import free_host
 from ray_sched.cluster.launch.policy_check import with_checked_policy
-from ray_sched.cluster.launch.processes import raise_file_limit
 from ray_sched.cluster.local_mode import LAST_VERSION as LAST_VERSION
 from ray_sched.cluster.local_mode import RayLocalRuntime, ThreadRuntime
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
 from ray_sched.journal.runtime_folder import remove_files, runtime_folder
+from ray_sched.ray_access import actor_runtime, named_actors
+from ray_sched.ray_access.processes import raise_file_limit
 from ray_sched.runtime import nesting
 from ray_sched.runtime.served import forget_setups
 from ray_sched.wire.kinds import CPU
@@ -206,7 +207,7 @@ def _start_other_kinds(group: LocalGroup, config: Config) -> None:
     ]
     for tid, kind in enumerate(kinds, FIRST_PLACED):
         role = names.executor_role(config.host, tid)
-        name = names.actor_name(group.name, role)
+        name = named_actors.actor_name(group.name, role)
         group.handles[role] = start_actor(EXECUTOR_CLASS, name, {}, (config, tid, kind, config.host))
         if failure := group.ask("begin", {role: ()}, config.start_timeout_s)[role]:
             raise RaySchedError(f"an executor of the kind {kind!r} did not start: {failure['error']}")

@@ -20,13 +20,14 @@ from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.jobs import Job
 from ray_sched.client.session import open_sessions
 from ray_sched.client.values.arguments import parse_given
-from ray_sched.cluster import names, ray_environment
+from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.limits.limits import ALL_JOBS
 from ray_sched.errors import InvalidArgumentError, RefusedError, TimedOutError
 from ray_sched.kvs import key_watch
+from ray_sched.ray_access import ray_environment
 from ray_sched.runtime import nesting, placeholders
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization.values import from_value, loads

@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from ray_sched.cluster.ray_environment import OWN_CLUSTER, with_node_seed
+from ray_sched.ray_access.ray_environment import OWN_CLUSTER, with_node_seed
 from tests import parallel
 from tests.addresses import new_address, remove_leftovers
 from tests.namespaces import keep_clone_readable

@@ -8,8 +8,9 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ray_sched.cluster.launch.ray_cluster import disconnect, start_local_cluster
+from ray_sched.cluster.launch.ray_cluster import start_local_cluster
 from ray_sched.errors import NotRunningError
+from ray_sched.ray_access.ray_connection import disconnect
 
 
 @contextmanager

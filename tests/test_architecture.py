@@ -19,6 +19,7 @@ from ray_sched.serialization.moved import MOVED
 
 ROOT = Path(ray_sched.__file__).parent
 LAYERS = (
+    {"__init__"},
     {"cli", "cloudburst", "django", "local", "pytest_plugin", "testing"},
     {"actors"},
     {"web"},
@@ -26,6 +27,7 @@ LAYERS = (
     {"ingress", "relay"},
     {"cluster"},
     {"client"},
+    {"ray_access"},
     {"releases"},
     {"code"},
     {"signatures"},
@@ -76,17 +78,30 @@ def imported(file: Path) -> Iterator[str]:
         yield name.rpartition(".")[0]
 
 
+def folders_used_by(file: Path) -> set[str]:
+    """An exported name, such as `ray_sched.connect`, counts as the folder that defines it."""
+    names = {name.split(".")[1] for name in imports(file) if name.startswith("ray_sched.")}
+    if "ray_sched" in imports(file):
+        attributes = (
+            node for node in ast.walk(ast.parse(file.read_text())) if isinstance(node, ast.Attribute)
+        )
+        names |= {node.attr for node in attributes if getattr(node.value, "id", "") == "ray_sched"}
+    return {
+        ray_sched._MODULES.get(name, name).partition(".")[0] for name in names - {"__file__", "__version__"}
+    }
+
+
 def test_no_folder_imports_one_above_it() -> None:
     layer_of = {package: number for number, layer in enumerate(LAYERS) for package in layer}
     files = {file: file.relative_to(ROOT).parts[0].removesuffix(".py") for file in ROOT.rglob("*.py")}
-    assert {*files.values()} == {*layer_of, "__init__"}
+    assert {*files.values()} == {*layer_of}
     upward = {
-        (package, name.split(".")[1])
+        (str(file.relative_to(ROOT)), used)
         for file, package in files.items()
-        for name in imports(file)
-        if name.startswith("ray_sched.") and layer_of.get(name.split(".")[1], 99) < layer_of.get(package, 0)
+        for used in folders_used_by(file)
+        if layer_of[used] < layer_of[package]
     }
-    assert upward == {("client", "cluster")}  # only in programs that use Ray themselves
+    assert not upward
 
 
 def test_a_part_of_the_core_imports_only_lower_ones() -> None:

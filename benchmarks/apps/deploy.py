@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 import ray_sched
-from ray_sched.cluster.ray_environment import OWN_CLUSTER
+from ray_sched.ray_access.ray_environment import OWN_CLUSTER
 
 SERVE_PORT: Final = 8299
 POLL_S: Final = 0.05

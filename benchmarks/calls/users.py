@@ -24,8 +24,8 @@ from benchmarks.apps import http_rates
 from benchmarks.harness.bench import Check, Result, await_idle, is_chosen
 from benchmarks.harness.scheduler import Scheduler, status_of
 from ray_sched.client.client import Client
-from ray_sched.cluster.ray_environment import OWN_CLUSTER
-from ray_sched.cluster.ray_internals import without_api_server
+from ray_sched.ray_access.ray_environment import OWN_CLUSTER
+from ray_sched.ray_access.ray_internals import without_api_server
 
 IP: Final = "127.0.6.13"
 EXECUTORS: Final = 3

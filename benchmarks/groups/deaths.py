@@ -29,8 +29,8 @@ from typing import Any, Final
 
 import ray_sched
 from ray_sched.client.client import Client
-from ray_sched.cluster.ray_environment import OWN_CLUSTER
 from ray_sched.config import Config
+from ray_sched.ray_access.ray_environment import OWN_CLUSTER
 
 HOST: Final = "127.0.6.21"
 NODES: Final = [f"127.0.6.{last}" for last in range(22, 99)]
@@ -143,7 +143,7 @@ class Stage:
         from ray.cluster_utils import Cluster
 
         from ray_sched.cluster.group import Group
-        from ray_sched.cluster.launch.ray_cluster import connect
+        from ray_sched.ray_access.ray_connection import connect
 
         self.cluster = Cluster(
             initialize_head=True,
@@ -211,7 +211,7 @@ class Stage:
         self.cluster.remove_node(node, allow_graceful=False)
 
     def close(self) -> None:
-        from ray_sched.cluster.launch.ray_cluster import disconnect
+        from ray_sched.ray_access.ray_connection import disconnect
 
         self.client.close()
         self.group.stop(30.0)

@@ -21,8 +21,8 @@ import numpy as np
 import ray_sched
 from benchmarks.harness.cpu_time import cpu_and_wall_s
 from ray_sched.cloudburst import CloudburstConnection
-from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.own_group import free_host
+from ray_sched.ray_access import running_groups
 
 LIMIT: Final = 1.1
 ROUNDS: Final = 20

@@ -22,7 +22,7 @@ import psutil
 
 from benchmarks.calls.users import Contenders, compare, total_ms
 from benchmarks.harness.bench import Check, Result, home_for_ray, is_chosen
-from ray_sched.cluster.ray_environment import OWN_CLUSTER
+from ray_sched.ray_access.ray_environment import OWN_CLUSTER
 
 TIME_ROW: Final = "start and first call"
 MEMORY_ROW: Final = "start, memory when idle"

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from benchmarks.ingress.stamps import stamp
-from ray_sched.cluster.ray_environment import OWN_CLUSTER
+from ray_sched.ray_access.ray_environment import OWN_CLUSTER
 
 CLIENTS: Final = 8
 WARM_UP_CALLS: Final = 50

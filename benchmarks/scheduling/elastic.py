@@ -34,7 +34,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Any, Final, NamedTuple
 
-from ray_sched.cluster.ray_environment import OWN_CLUSTER
+from ray_sched.ray_access.ray_environment import OWN_CLUSTER
 
 HOST: Final = "127.0.6.24"
 RUNS: Final[dict[str, tuple[int, float, float]]] = {

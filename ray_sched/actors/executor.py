@@ -10,7 +10,7 @@ from typing import Any, Final
 import ray
 
 from ray_sched.blobs import shared_files
-from ray_sched.cluster import actor_runtime, node_logs
+from ray_sched.cluster import node_logs
 from ray_sched.cluster.actor_process import exit_for_restart, freeze_loaded_objects, prepare_hot_process
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import ExecutorInfo, Partner
@@ -20,6 +20,7 @@ from ray_sched.config import Config
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.runs.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.journal.runtime_folder import runtime_folder
+from ray_sched.ray_access import actor_runtime
 from ray_sched.wire.kinds import CPU, app_of, is_nameless, is_release
 from ray_sched.wire.ports import FIRST_PLACED
 

@@ -28,6 +28,7 @@ from ray_sched.core.catalog.members import MAX_PEERS, PeerTable, Roster, is_same
 from ray_sched.core.catalog.peers import dags_in, locations_in, status_message
 from ray_sched.errors import RaySchedError
 from ray_sched.observe.metrics import Sample
+from ray_sched.ray_access import named_actors
 from ray_sched.wire import internal_pb2, ports, shared_pb2
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Keys
@@ -213,7 +214,7 @@ class GossipActor:
 
         The functions and DAGs of others are different ones, even if they have the same names.
         """
-        groups = {group for group, roles in names.roles_by_group().items() if names.GOSSIP in roles}
+        groups = {group for group, roles in named_actors.roles_by_group().items() if names.GOSSIP in roles}
         groups.discard(self._config.group_name)
         self._in_cluster = {group: known for group, known in self._in_cluster.items() if group in groups}
         for group in groups - self._in_cluster.keys():

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import ray
 
-from ray_sched.cluster import actor_runtime, names
+from ray_sched.cluster import names
 from ray_sched.cluster.actor_process import (
     exit_for_restart,
     freeze_loaded_objects,
@@ -34,6 +34,7 @@ from ray_sched.core.slices import Work
 from ray_sched.errors import TimedOutError
 from ray_sched.ingress.stalls import Collector
 from ray_sched.observe.metrics import Sample
+from ray_sched.ray_access import actor_runtime
 from ray_sched.wire import ports
 
 if TYPE_CHECKING:

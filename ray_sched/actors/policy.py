@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 import ray
 
-from ray_sched.cluster import actor_runtime, names
+from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.actor_process import prepare_process, run_or_exit, was_restarted
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
@@ -62,6 +62,7 @@ from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import entry_logger, policy_error_logger
 from ray_sched.observe.metrics import Sample
+from ray_sched.ray_access import actor_runtime
 from ray_sched.wire import kinds, shared_pb2
 from ray_sched.wire.codec import parse
 

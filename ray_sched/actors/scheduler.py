@@ -31,13 +31,13 @@ from ray_sched.cluster.actor_process import freeze_loaded_objects, prepare_proce
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import GossipState
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
-from ray_sched.cluster.ray_internals import DEFAULT_GROUP
 from ray_sched.config import Config
 from ray_sched.core.catalog.members import Roster
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import NoResourcesError, RaySchedError
 from ray_sched.observe.metrics import Sample
+from ray_sched.ray_access.ray_internals import DEFAULT_GROUP
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.apps_pb2 import AppRequest
 from ray_sched.wire.codec import OK, Reply, check_texts, parse, parse_text, refusal

@@ -18,13 +18,13 @@ from pathlib import Path
 import click
 
 from ray_sched.cli import group_status
-from ray_sched.cluster.launch.running_groups import store_file
 from ray_sched.cluster.names import KVS
 from ray_sched.config import Config
 from ray_sched.errors import BadMessageError, KvsError, NotRunningError
 from ray_sched.kvs.lattices import LWW, SetLattice, parse_lattice
 from ray_sched.kvs.sqlite_connections import SUFFIXES, is_open, kept_closed, mark_as_copy, read_only
 from ray_sched.kvs.store_file import RESERVE_BYTES, snapshot, sync_folder
+from ray_sched.ray_access.running_groups import store_file
 from ray_sched.web.tokens import INDEX, RECORDS, REVOKED, CallToken, record_in
 
 Row = tuple[str, int, int, bytes]

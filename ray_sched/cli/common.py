@@ -50,7 +50,7 @@ def _host_or_head(ctx: click.Context, _: click.Parameter, host: str | None) -> s
         return host
     from ray_sched.client.transport.addresses import resolve
     from ray_sched.client.transport.port_probe import greeting_address
-    from ray_sched.cluster.launch import running_groups
+    from ray_sched.ray_access import running_groups
 
     if named and resolve([named]) != [OWN_NAME_IP]:
         return host

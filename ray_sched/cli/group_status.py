@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ray_sched.cli.common import table_lines
 from ray_sched.cluster import names
-from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.config import Config
 from ray_sched.config.sizes import size_text
 from ray_sched.core.calls.programs import DETACHED
 from ray_sched.core.limits.limits import ALL_JOBS
 from ray_sched.errors import NotRunningError
 from ray_sched.observe.node_caches import node_caches
+from ray_sched.ray_access import ray_connection, running_groups
 
 if TYPE_CHECKING:
     from ray_sched.cluster.group import Group
@@ -39,7 +39,7 @@ def attached(config: Config) -> Iterator[Group]:
             else f"no scheduler group of this user is running on {config.host}; "
             + running_groups.advice_for(config.host)
         )
-    with ray_cluster.connected(ray_address):
+    with ray_connection.connected(ray_address):
         from ray_sched.cluster.group import Group
 
         yield Group.attach(entry.group if entry else config.group_name)

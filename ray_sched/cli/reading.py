@@ -20,10 +20,10 @@ from ray_sched.cli.common import CONNECT_S, given_host, load_config
 from ray_sched.client.connecting import open_connection
 from ray_sched.client.transport.addresses import hosts_in, resolve
 from ray_sched.client.transport.port_probe import greeting_address
-from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.remote_group import RemoteGroup
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
 from ray_sched.observe import log_files, timeline
+from ray_sched.ray_access import running_groups
 from ray_sched.wire.curve import Keys
 
 if TYPE_CHECKING:

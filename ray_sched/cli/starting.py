@@ -18,8 +18,6 @@ import click
 
 from ray_sched.cli.common import OWN_NAME_IP
 from ray_sched.cli.stopping import drain_lines
-from ray_sched.cluster import ray_environment
-from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free, is_own_address
 from ray_sched.cluster.launch.supervisor import (
     DETACH,
@@ -33,6 +31,7 @@ from ray_sched.cluster.launch.supervisor import (
 )
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, RaySchedError
+from ray_sched.ray_access import ray_connection, ray_environment, running_groups
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -110,7 +109,7 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
     entry = running_groups.RunningGroup.of_this_process(config, config.stop_timeout_s)
     entry = replace(entry, ray_address=config.ray_address)
     try:
-        ray_cluster.connect(config.ray_address)
+        ray_connection.connect(config.ray_address)
         running_groups.claim(entry)
         check_free(config)
         start_group(config, on_event)
@@ -122,7 +121,7 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
         return INTERRUPTED
     finally:
         running_groups.forget(entry)  # this leaves the file of a detached group, or of another one
-        ray_cluster.disconnect()
+        ray_connection.disconnect()
     on_event({"ready": config.host})
     return 0
 

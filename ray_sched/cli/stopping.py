@@ -11,11 +11,10 @@ from typing import Any, Final
 
 import click
 
-from ray_sched.cluster import names
-from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.cluster.launch.supervisor import STOP_NOW, drain_events
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError, RaySchedError
+from ray_sched.ray_access import named_actors, ray_connection, running_groups
 
 _POLL_S: Final = 0.1
 _CLEAN_UP_S: Final = 1.0
@@ -91,10 +90,10 @@ def _stop_actors(
 
     If there is no such group, return False with `may_be_gone`, and otherwise raise NotRunningError.
     """
-    with ray_cluster.connected(ray_address):
+    with ray_connection.connected(ray_address):
         from ray_sched.cluster.group import Group
 
-        if may_be_gone and name not in names.roles_by_group():
+        if may_be_gone and name not in named_actors.roles_by_group():
             return False
         group, began = Group.attach(name), time.monotonic()
         with contextlib.suppress(KeyboardInterrupt):  # a group that starts no calls must not stay

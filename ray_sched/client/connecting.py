@@ -15,7 +15,6 @@ from typing import Final
 from ray_sched.basics.sleeping import sleep
 from ray_sched.blobs.shared_memory import keys_folder_at
 from ray_sched.client.client import Client
-from ray_sched.client.inside_ray import group_host
 from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.peers.cloudburst import peer_of
 from ray_sched.client.peers.contact import Contact
@@ -31,6 +30,7 @@ from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, ConfigError, NotRunningError, TimedOutError
 from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.client import KvsClient
+from ray_sched.ray_access.inside_ray import group_host
 from ray_sched.runtime import nesting
 from ray_sched.serialization import pickling
 from ray_sched.wire import ports

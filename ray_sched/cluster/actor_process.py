@@ -20,11 +20,12 @@ from typing import Final
 
 import ray
 
-from ray_sched.cluster import actor_runtime, names, node_logs, ray_internals
-from ray_sched.cluster.launch.processes import MARK, raise_file_limit
+from ray_sched.cluster import names, node_logs
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import keep_from_ageing
 from ray_sched.observe.logs import configure
+from ray_sched.ray_access import actor_runtime, ray_internals
+from ray_sched.ray_access.processes import MARK, raise_file_limit
 
 log = logging.getLogger(__name__)
 

@@ -25,9 +25,9 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from ray_sched.cluster.launch.processes import machine_id
-from ray_sched.cluster.launch.running_groups import state_folder
 from ray_sched.errors import DeployError
+from ray_sched.ray_access.processes import machine_id
+from ray_sched.ray_access.running_groups import state_folder
 from ray_sched.releases.requirements import OF_GROUP, without_group_packages
 
 KEPT: Final = 5

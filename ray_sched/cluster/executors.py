@@ -37,7 +37,7 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError, RuntimeEnvSetupError
 
-from ray_sched.cluster import actor_runtime, app_environments, app_packages, names, ray_internals, ray_nodes
+from ray_sched.cluster import app_environments, app_packages, names, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executor_kinds import EXTRA, state_of_kind, state_of_release
 from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
@@ -52,6 +52,7 @@ from ray_sched.core.scheduling.kind_turns import KindTurns, Starved, Tenant
 from ray_sched.core.scheduling.partners import needed_with_releases
 from ray_sched.core.scheduling.scaling import Change, Needed, Placed
 from ray_sched.errors import RaySchedError
+from ray_sched.ray_access import actor_runtime, named_actors, ray_internals
 from ray_sched.wire.kinds import CPU, app_of, is_nameless, is_release, of_extra, without_nameless
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS
 
@@ -74,7 +75,7 @@ PLACES_FOR_SPARE: Final = 2
 """A spare needs its own place within `executor.max_count`, and leaves one free."""
 
 OPTIONS: Final[Mapping[str, Any]] = {
-    "namespace": names.NAMESPACE,
+    "namespace": named_actors.NAMESPACE,
     "lifetime": "detached",
     "max_restarts": -1,
     "max_task_retries": 0,
@@ -89,7 +90,7 @@ def start_actor(cls: str, name: str, options: Mapping[str, Any], args: tuple[Any
 
     Raises ValueError if the name is taken.
     """
-    group, _ = names.group_and_role(name)
+    group, _ = named_actors.group_and_role(name)
     return actor_runtime.of(group).start(cls, name, {**OPTIONS, **options}, args)
 
 
@@ -206,8 +207,8 @@ class Executors:
     def _look(self, now: float) -> None:
         """Find the executors that others have started, and those from before a restart."""
         named = {
-            names.actor_name(group, role): (group, role)
-            for group, roles in names.roles_by_group().items()
+            named_actors.actor_name(group, role): (group, role)
+            for group, roles in named_actors.roles_by_group().items()
             for role in filter(names.is_executor, roles)
         }
         self._withdrawn &= named.keys()
@@ -221,7 +222,7 @@ class Executors:
                 kind = self._config.kind_on_host(names.executor_number(role)) if is_hosted else CPU
                 self._watch(name, Watched(names.find(group, role), is_placed, kind, now))
         draining = ray_internals.draining_nodes()
-        own = names.actor_name(self._config.group_name, "")
+        own = named_actors.actor_name(self._config.group_name, "")
         for name, watched in self._watched.items():
             is_drained = watched.info is not None and watched.info.node in draining
             if is_drained and name.startswith(own) and not watched.is_leaving:
@@ -620,7 +621,7 @@ class Executors:
 
     def _start(self, kind: str, now: float, *, is_extra: bool = False) -> None:
         self._number = max(FIRST_PLACED, (self._number + 1) % MAX_THREADS)
-        name = names.actor_name(self._config.group_name, names.executor_role("", self._number))
+        name = named_actors.actor_name(self._config.group_name, names.executor_role("", self._number))
         if name in self._watched or name in self._withdrawn:  # the next number is tried later
             return
         settings, partner = self._kinds[kind].settings, None

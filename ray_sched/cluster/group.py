@@ -22,18 +22,19 @@ import ray
 from ray.exceptions import GetTimeoutError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_sched.cluster import actor_runtime, names, node_logs, reservations
+from ray_sched.cluster import names, node_logs, reservations
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.launch.bound_ports import group_ports
-from ray_sched.cluster.launch.running_groups import accepts
-from ray_sched.cluster.ray_environment import HASH_SEED, new_hash_seed, node_has_seed
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.config.cores import idle_core_s, usable_cores
 from ray_sched.core.catalog.releases import check_app
 from ray_sched.errors import AlreadyRunningError, NotRunningError, TimedOutError
 from ray_sched.observe.log_files import Offsets
+from ray_sched.ray_access import actor_runtime, named_actors
+from ray_sched.ray_access.ray_environment import HASH_SEED, new_hash_seed, node_has_seed
+from ray_sched.ray_access.running_groups import accepts
 from ray_sched.releases.secret_files import new_group_token
 from ray_sched.wire.kinds import GPU
 
@@ -118,7 +119,7 @@ class Group:
             config = joined(config)
         began = time.monotonic()
         deadline = began + config.start_timeout_s
-        if roles := _in_order(names.roles_by_group().get(config.group_name, [])):
+        if roles := _in_order(named_actors.roles_by_group().get(config.group_name, [])):
             raise AlreadyRunningError(
                 f"a scheduler group {config.group_name!r} is already running in this Ray cluster "
                 f"({', '.join(roles)}); stop it with: ray-sched down, or choose another --host"
@@ -290,7 +291,7 @@ class Group:
         self._await_end(deadline, timeout_s)
 
     def _kill(self, role: str) -> None:
-        self._runtime.kill(names.actor_name(self.name, role), self.handles[role])
+        self._runtime.kill(named_actors.actor_name(self.name, role), self.handles[role])
 
     def _get(self, role: str, reply: Any, deadline: float, timeout_s: float) -> Any:
         try:
@@ -371,7 +372,7 @@ class Group:
 
     def _await_end(self, deadline: float, timeout_s: float) -> None:
         while True:
-            left = sorted(set(self.handles) & set(names.roles_by_group().get(self.name, [])))
+            left = sorted(set(self.handles) & set(named_actors.roles_by_group().get(self.name, [])))
             left = left or [address for address in self.addresses if accepts(address, _POLL_S)]
             if not left:
                 return
@@ -411,7 +412,7 @@ def _actors(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Cal
 
 
 def _start(config: Config, cls: str, role: str, options: Mapping[str, Any], args: tuple[Any, ...]) -> Any:
-    name = names.actor_name(config.group_name, role)
+    name = named_actors.actor_name(config.group_name, role)
     try:
         return start_actor(cls, name, options, args)
     except ValueError as error:  # a group of this name starts at the same time
@@ -453,7 +454,7 @@ def _on_host(config: Config) -> tuple[dict[str, Any], dict[str, Any]]:
 
 def _find_all(group: str) -> dict[str, Any]:
     handles: dict[str, Any] = {}
-    for role in _in_order(names.roles_by_group().get(group, [])):
+    for role in _in_order(named_actors.roles_by_group().get(group, [])):
         with contextlib.suppress(NotRunningError):  # it ended just now
             handles[role] = names.find_for_actor(group, role)
     return handles

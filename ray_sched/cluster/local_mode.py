@@ -30,9 +30,9 @@ import ray
 from ray import cloudpickle
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayTaskError
 
-from ray_sched.cluster import actor_runtime, names, ray_internals
-from ray_sched.cluster.actor_runtime import ActorRuntime, load_class, ray_class
 from ray_sched.errors import AlreadyRunningError, NoLocalModeError
+from ray_sched.ray_access import actor_runtime, named_actors, ray_internals
+from ray_sched.ray_access.actor_runtime import ActorRuntime, load_class, ray_class
 
 LAST_VERSION: Final = "2.53"
 """The last version of Ray with a local mode of its own."""
@@ -64,7 +64,7 @@ class ThreadRuntime(ActorRuntime):
         try:
             yield
         finally:
-            for name in self.actor_names(names.NAMESPACE):
+            for name in self.actor_names(named_actors.NAMESPACE):
                 self.kill(name, None)
             del actor_runtime.local[self._group]
 
@@ -73,7 +73,7 @@ class ThreadRuntime(ActorRuntime):
         return _actors[name]
 
     def actor_names(self, namespace: str) -> list[str]:
-        return [name for name in _actors.copy() if names.group_and_role(name)[0] == self._group]
+        return [name for name in _actors.copy() if named_actors.group_and_role(name)[0] == self._group]
 
     def find(self, name: str, namespace: str) -> Any:
         return _actors.get(name)
@@ -120,7 +120,7 @@ class RayLocalRuntime(ThreadRuntime):
 
     def kill(self, name: str, handle: Any) -> None:
         super().kill(name, handle)
-        if (in_ray := self.ray_handle(name, names.NAMESPACE)) is not None:
+        if (in_ray := self.ray_handle(name, named_actors.NAMESPACE)) is not None:
             ray.kill(in_ray, no_restart=True)
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.errors import NotRunningError
+from ray_sched.ray_access import ray_connection, running_groups
 
 
 def get_scheduler(group: str | None = None, address: str | None = None, timeout_s: float = 5.0) -> Any:
@@ -25,8 +25,9 @@ def get_scheduler(group: str | None = None, address: str | None = None, timeout_
     """
     import ray
 
-    from ray_sched.cluster import actor_runtime, names
+    from ray_sched.cluster import names
     from ray_sched.cluster.handle import SchedulerHandle
+    from ray_sched.ray_access import actor_runtime, named_actors
 
     is_local = address is None and (group in actor_runtime.local if group else bool(actor_runtime.local))
     if not ray.is_initialized() and not is_local:
@@ -35,9 +36,9 @@ def get_scheduler(group: str | None = None, address: str | None = None, timeout_
             if not entry.ray_address:
                 raise NotRunningError(f"the scheduler group {entry.group!r} is still starting")
             address, group = entry.ray_address, entry.group
-        ray_cluster.connect(address, timeout_s)
+        ray_connection.connect(address, timeout_s)
     if group is None:
-        groups = sorted(names.roles_by_group())
+        groups = sorted(named_actors.roles_by_group())
         if not groups:
             raise NotRunningError("no scheduler group is running in this Ray cluster")
         if len(groups) > 1:

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from ray.util import metrics as ray_metrics
 
-from ray_sched.cluster import actor_runtime, ray_internals
 from ray_sched.config import Config
 from ray_sched.observe.metrics import BY_NAME, GAUGE, PREFIX, Sample
+from ray_sched.ray_access import actor_runtime, ray_internals
 
 log = logging.getLogger(__name__)
 

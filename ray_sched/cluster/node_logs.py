@@ -15,10 +15,11 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_sched.cluster import actor_runtime, ray_internals, ray_sessions
+from ray_sched.cluster import ray_sessions
 from ray_sched.cluster.ray_nodes import living_nodes
 from ray_sched.errors import BadMessageError
 from ray_sched.observe import log_files
+from ray_sched.ray_access import actor_runtime, ray_internals
 
 NODES_S: Final = 20.0
 """Time that the nodes have to answer. Each may have to start a process for that."""

@@ -9,8 +9,9 @@ from typing import Any, Final
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_sched.cluster import node_labels, ray_internals
+from ray_sched.cluster import node_labels
 from ray_sched.config import KindConfig
+from ray_sched.ray_access import ray_internals
 
 _HEAD: Final = "node:__internal_head__"
 """The resource that only the head has."""

@@ -11,7 +11,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from ray_sched.cluster.launch.processes import machine_id
+from ray_sched.ray_access.processes import machine_id
 
 KEPT: Final = 5
 """The number of earlier sessions whose logs are retained."""

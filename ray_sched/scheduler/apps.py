@@ -25,7 +25,6 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from ray_sched.cluster import actor_runtime
 from ray_sched.cluster.app_packages import packages_hash
 from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
 from ray_sched.config import Config
@@ -53,6 +52,7 @@ from ray_sched.errors import (
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.observe.logs import RateLimitedWarnings
+from ray_sched.ray_access import actor_runtime
 from ray_sched.releases.requirements import package_names
 from ray_sched.scheduler.catalog import Catalog
 from ray_sched.scheduler.function_catalog import FunctionCatalog

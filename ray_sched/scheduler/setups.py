@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
-from ray_sched.cluster import actor_runtime, names
+from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
 from ray_sched.config import Config
@@ -34,6 +34,7 @@ from ray_sched.errors import (
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
+from ray_sched.ray_access import actor_runtime
 from ray_sched.wire import kinds
 from ray_sched.wire.apps_pb2 import DeployedFunction
 

@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from ray_sched.cluster import local_mode, names
-from ray_sched.cluster.actor_runtime import load_class
 from ray_sched.cluster.group import PARTS
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
+from ray_sched.ray_access import named_actors
+from ray_sched.ray_access.actor_runtime import load_class
 from tests.waiting import eventually
 from tests.wire.fakes import FakeExecutor, PinFunction, Pusher
 
@@ -48,7 +49,7 @@ def group_with_executor(host: str, folder: Path) -> Iterator[None]:
 
 
 def _start(cls: str, config: Config, role: str) -> Any:
-    return local_mode.adapted(load_class(cls))(names.actor_name(config.group_name, role), config)
+    return local_mode.adapted(load_class(cls))(named_actors.actor_name(config.group_name, role), config)
 
 
 @contextmanager

@@ -16,7 +16,7 @@ import pytest
 
 import ray_sched
 from ray_sched.client.client import Client
-from ray_sched.cluster.launch.running_groups import state_folder
+from ray_sched.ray_access.running_groups import state_folder
 from tests import commands
 from tests.apps.shop import RunningGroup, running_group
 from tests.nodes.clusters import UNCLOSED, Nodes

@@ -10,7 +10,7 @@ import pytest
 import ray
 
 import ray_sched
-from ray_sched.cluster.launch import running_groups
+from ray_sched.ray_access import running_groups
 from tests.apps.shop import Project, running_group
 from tests.commands import PATIENCE_S
 from tests.waiting import eventually

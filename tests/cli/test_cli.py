@@ -21,9 +21,9 @@ from click.testing import CliRunner, Result
 import ray_sched
 from ray_sched.cli import group_status, reading, starting
 from ray_sched.cli.main import main
-from ray_sched.cluster.launch import ray_cluster
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError
+from ray_sched.ray_access import ray_connection
 from tests.addresses import module_addresses
 from tests.commands import PATIENCE_S, RAY_SCHED, Foreground, Up, assert_nothing_left, left_behind, run, runs
 from tests.waiting import eventually
@@ -266,14 +266,14 @@ def test_a_group_in_an_existing_ray_cluster(started: list[str]) -> None:
 
     up = run("up", *there, "--executors", "1", "--detach")
     assert up.returncode == 0, up.stderr
-    ray_cluster.connect(address)
+    ray_connection.connect(address)
     with ray_sched.connect(NEIGHBOUR) as client:
         client.register(lambda _, x: x + 1, "incr")
     scheduler = ray_sched.get_scheduler(NEIGHBOUR)
     assert ray.get(scheduler.call.remote("incr", 1), timeout=PATIENCE_S) == 2
     with pytest.raises(NotRunningError, match="no scheduler"):
         ray_sched.get_scheduler(group="another")
-    ray_cluster.disconnect()
+    ray_connection.disconnect()
 
     # Without the file, as on another machine, the cluster's address is enough.
     remembered = file.read_text()

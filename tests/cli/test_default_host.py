@@ -9,9 +9,9 @@ import pytest
 
 from ray_sched.cli.main import main
 from ray_sched.client.transport import port_probe
-from ray_sched.cluster.launch import ray_cluster, running_groups
-from ray_sched.cluster.launch.processes import start_time
-from ray_sched.cluster.launch.running_groups import RunningGroup
+from ray_sched.ray_access import ray_connection, running_groups
+from ray_sched.ray_access.processes import start_time
+from ray_sched.ray_access.running_groups import RunningGroup
 
 HEAD = "192.0.2.1"
 
@@ -71,5 +71,5 @@ def test_a_cron_job_sends_the_token_without_the_variables_of_a_login(monkeypatch
     monkeypatch.setenv("RAY_AUTH_MODE", "token")
     running_groups.set_ray_address(claim(HEAD), f"{HEAD}:6379")
     monkeypatch.delenv("RAY_AUTH_MODE")
-    assert ray_cluster._needs_token(f"{HEAD}:6379")
-    assert not ray_cluster._needs_token(f"{HEAD}:6380")
+    assert ray_connection._needs_token(f"{HEAD}:6379")
+    assert not ray_connection._needs_token(f"{HEAD}:6380")

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 from ray.exceptions import ActorDiedError
 
-from ray_sched.cluster import local_mode, names
+from ray_sched.cluster import local_mode
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.errors import NoResourcesError
+from ray_sched.ray_access import named_actors
 from tests.waiting import WAIT_S, eventually
 
 GROUP, ROLE = "test_actor_client", "busy"
@@ -37,7 +38,7 @@ class Busy:
 @pytest.fixture
 def actor() -> Iterator[Any]:
     with local_mode.ThreadRuntime(GROUP).installed():
-        actor = local_mode.adapted(Busy)(names.actor_name(GROUP, ROLE))
+        actor = local_mode.adapted(Busy)(named_actors.actor_name(GROUP, ROLE))
         yield actor
         actor.stop()
 

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from ray_sched.cluster.actor_process import log_reached_file_limit, lower_priority
-from ray_sched.cluster.launch.processes import raise_file_limit
+from ray_sched.ray_access.processes import raise_file_limit
 
 
 def test_an_actor_that_may_not_lower_its_priority_logs_that_and_goes_on(

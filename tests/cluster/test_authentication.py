@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import ray
 
-from ray_sched.cluster.ray_environment import OWN_CLUSTER, TOKEN
+from ray_sched.ray_access.ray_environment import OWN_CLUSTER, TOKEN
 from tests.addresses import module_address
 from tests.commands import PATIENCE_S, RAY_SCHED
 

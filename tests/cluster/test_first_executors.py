@@ -7,6 +7,7 @@ from ray_sched.cluster.executors import START_S, Demand, Executors
 from ray_sched.cluster.messages import WantedRelease
 from ray_sched.cluster.watched_executors import Watched
 from ray_sched.config import Config
+from ray_sched.ray_access import named_actors
 from ray_sched.wire.ports import FIRST_PLACED
 
 
@@ -34,10 +35,10 @@ def test_an_executor_stays_watched_if_another_group_has_one_with_its_number(monk
     callbacks = dict.fromkeys(["retire", "on_started", "on_died", "on_supply"], mock.Mock())
     executors = Executors(Config(group="own"), **callbacks)
     role = names.executor_role("", FIRST_PLACED)
-    own = executors._watched[names.actor_name("own", role)] = Watched(mock.Mock(), True, "cpu", 0.0)
-    monkeypatch.setattr(names, "roles_by_group", lambda: {"own": [role], "other": [role]})
+    own = executors._watched[named_actors.actor_name("own", role)] = Watched(mock.Mock(), True, "cpu", 0.0)
+    monkeypatch.setattr(named_actors, "roles_by_group", lambda: {"own": [role], "other": [role]})
     monkeypatch.setattr(names, "find", mock.Mock())
-    monkeypatch.setattr("ray_sched.cluster.ray_internals.draining_nodes", set)
+    monkeypatch.setattr("ray_sched.ray_access.ray_internals.draining_nodes", set)
     monkeypatch.setattr("ray_sched.cluster.ray_nodes.to_add", lambda *_: "")
     executors._look(1.0)
-    assert executors._watched.get(names.actor_name("own", role)) is own
+    assert executors._watched.get(named_actors.actor_name("own", role)) is own

@@ -17,6 +17,7 @@ from ray_sched.cluster.local_mode import ThreadRuntime
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, PortTakenError, TimedOutError
+from ray_sched.ray_access import named_actors
 from tests.cluster import standins
 from tests.local_cluster import local_cluster
 from tests.waiting import eventually
@@ -86,7 +87,7 @@ def test_actors_become_ready_in_order_and_stop_in_the_opposite_order(config: Con
     assert stopped[:2] == ["stop ingress", "stop policy"]
     assert sorted(stopped[2:4]) == ["stop executor 0", "stop executor 1 gpu"]
     assert stopped[4:] == ["stop gossip", "stop scheduler", "stop stats", "stop kvs"]
-    assert config.host not in names.roles_by_group()
+    assert config.host not in named_actors.roles_by_group()
     socket.create_server((config.host, 5000)).close()
 
 
@@ -126,14 +127,14 @@ def test_a_start_raises_the_error_of_an_actor_and_leaves_nothing(
     with pytest.raises(PortTakenError) as caught:
         Group.start(config, parts=standins.parts(standins.StandIn, policy, standins.DrainingIngress))
     assert str(caught.value) == message
-    assert config.host not in names.roles_by_group()
+    assert config.host not in named_actors.roles_by_group()
 
 
 def test_a_start_that_takes_too_long_fails_and_leaves_nothing(config: Config) -> None:
     config = config.replace(start_timeout_s=1.0)
     with pytest.raises(TimedOutError, match=r"\w+ did not become ready within start_timeout_s = 1 s"):
         Group.start(config, parts=standins.parts(standins.SlowPolicy))
-    assert config.host not in names.roles_by_group()
+    assert config.host not in named_actors.roles_by_group()
 
 
 def test_a_group_that_runs_calls_outlasts_the_slow_start_of_another_actor(
@@ -151,7 +152,7 @@ def test_a_group_that_runs_calls_outlasts_the_slow_start_of_another_actor(
     )
     try:
         assert facts["stats"] == {group.LATE: True}
-        assert sorted(names.roles_by_group()[config.host]) == ["kvs", "policy", "stats"]
+        assert sorted(named_actors.roles_by_group()[config.host]) == ["kvs", "policy", "stats"]
     finally:
         started.stop(timeout_s=10)
 
@@ -209,7 +210,7 @@ def test_a_start_on_a_node_that_is_gone_says_what_to_do(
     monkeypatch.setattr(group, "living_nodes", lambda: nodes)
     with pytest.raises(NotRunningError, match=r"kvs cannot run.*start the group on the head"):
         Group.start(config, parts=standins.parts(standins.StandIn, standins.Policy))
-    assert config.host not in names.roles_by_group()
+    assert config.host not in named_actors.roles_by_group()
 
 
 @pytest.mark.usefixtures("in_threads")
@@ -241,7 +242,7 @@ def test_an_actor_that_hangs_does_not_prevent_the_stop_of_the_others(config: Con
     eventually(store_answers, "the store answers beside the deaf policy")
     deaf.stop(timeout_s=20)
     assert calls(config)[-1] == "stop kvs"
-    assert config.host not in names.roles_by_group()
+    assert config.host not in named_actors.roles_by_group()
 
 
 def test_a_missing_group_gives_an_error() -> None:

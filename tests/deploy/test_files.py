@@ -26,9 +26,9 @@ from ray_sched.cli.node.definition import NodeDefinition
 from ray_sched.cli.node.ray_command import GCS_PORT, PORTS
 from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.bound_ports import group_ports
-from ray_sched.cluster.ray_environment import EVERY_NODE
 from ray_sched.config import PAGE_PORT, Config
 from ray_sched.errors import ConfigError
+from ray_sched.ray_access.ray_environment import EVERY_NODE
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import CLASSIC, CLIENTS, FIRST_PLACED, OWN_PORTS, SCHEDULER
 

@@ -11,7 +11,7 @@ import yaml
 from ray._common.usage import usage_lib
 
 from ray_sched.cli.node.ray_command import RayCommand
-from ray_sched.cluster import ray_environment
+from ray_sched.ray_access import ray_environment
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 HEAD = RayCommand(["ray", "start", "--head"])

@@ -11,7 +11,7 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 from ray_sched import local
-from ray_sched.cluster.ray_environment import NEWEST_RAY, OLDEST_RAY
+from ray_sched.ray_access.ray_environment import NEWEST_RAY, OLDEST_RAY
 
 ROOT = Path(__file__).parents[2]
 LOCKS = sorted((ROOT / "requirements").glob("*.txt"))

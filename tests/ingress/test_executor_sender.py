@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from ray_sched.cluster.launch.processes import raise_file_limit
 from ray_sched.core.cloudburst.cloudburst_messages import SCHEDULE, TRIGGER
 from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.ingress import executor_sender
 from ray_sched.ingress.executor_sender import HOLD_S, MAX_HELD, RETRY_S, UNPIN_S, ExecutorSender, SendOutcome
+from ray_sched.ray_access.processes import raise_file_limit
 from ray_sched.wire import sockets as sockets_module
 from ray_sched.wire.ports import CLASSIC, tcp
 from ray_sched.wire.sockets import HIGH_WATER_MARK, MAX_LINGERING, Channels, raise_socket_limit

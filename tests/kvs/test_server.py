@@ -10,7 +10,6 @@ import pytest
 import zmq
 
 from ray_sched.cli import key_files
-from ray_sched.cluster.launch.processes import raise_file_limit
 from ray_sched.core.executors.cached_keys import CACHED_KEYS
 from ray_sched.errors import KvsError, PortTakenError
 from ray_sched.kvs import server as server_module
@@ -18,6 +17,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.ray_access.processes import raise_file_limit
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.curve import Keys

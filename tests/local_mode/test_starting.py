@@ -12,8 +12,8 @@ import pytest
 
 import ray_sched
 import ray_sched.local
-from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
+from ray_sched.ray_access import named_actors
 from tests.addresses import module_address
 from tests.local_mode.conftest import BASE, STOP_S
 from tests.waiting import WAIT_S
@@ -55,10 +55,10 @@ def test_a_stopped_group_leaves_nothing(group: Group) -> None:
     own = logging.getLogger("ray_sched")
     before = (list(own.handlers), own.level, own.propagate)
     started = ray_sched.local.start(CONFIG)
-    assert HOST in names.roles_by_group()
+    assert HOST in named_actors.roles_by_group()
     assert (own.handlers, own.level, own.propagate) == before
     ray_sched.local.stop(started, STOP_S)
-    assert HOST not in names.roles_by_group()
+    assert HOST not in named_actors.roles_by_group()
     socket.create_server((HOST, 5000)).close()
     assert not [thread.name for thread in threading.enumerate() if HOST in thread.name]
 
@@ -77,7 +77,7 @@ def test_a_failed_start_raises_the_actors_own_error_and_leaves_other_groups_alon
         ray_sched.local.start(CONFIG.replace(**{"kvs.path": str(file)}))
     with socket.create_server((HOST, 5000)), pytest.raises(ray_sched.PortTakenError, match="5000"):
         ray_sched.local.start(CONFIG)
-    assert HOST not in names.roles_by_group()
+    assert HOST not in named_actors.roles_by_group()
     assert group.status(timeout_s=STOP_S)["ingress"]["waiting_calls"] == 0
 
 

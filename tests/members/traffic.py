@@ -16,8 +16,8 @@ from pathlib import Path
 import psutil
 
 import ray_sched
-from ray_sched.cluster.launch import running_groups
 from ray_sched.errors import RaySchedError
+from ray_sched.ray_access import running_groups
 from tests.commands import Up, run
 from tests.waiting import WAIT_S, eventually
 

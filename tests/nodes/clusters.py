@@ -18,8 +18,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.cluster import ray_environment
-from ray_sched.cluster.launch import processes, ray_cluster
+from ray_sched.ray_access import processes, ray_connection, ray_environment
 
 QUICK = {
     "RAY_health_check_period_ms": "500",
@@ -35,7 +34,7 @@ UNCLOSED = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
 
 def _home_in(folder: str) -> dict[str, str]:
     """Return a HOME with a cluster file. Without one, Ray's head asks the clouds' metadata services."""
-    ray_cluster.use_token()
+    ray_connection.use_token()
     Path(folder, "ray_bootstrap_config.yaml").write_text("{}")
     Path(folder, ".ray").symlink_to(Path.home() / ".ray")
     return {"HOME": folder}
@@ -59,7 +58,7 @@ class Nodes:
         self.address: str = self._cluster.address
         self.dashboard = f"http://{self._cluster.webui_url}" if dashboard else ""
         """Address of the dashboard; empty without one."""
-        ray_cluster.connect(self.address, START_S)
+        ray_connection.connect(self.address, START_S)
 
     def __enter__(self) -> Nodes:
         return self
@@ -67,7 +66,7 @@ class Nodes:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        ray_cluster.disconnect()
+        ray_connection.disconnect()
         self._cluster.shutdown()
         self._folder.cleanup()
         del self._cluster
@@ -150,7 +149,7 @@ class AutoscaledNodes:
             text=True,
         )
         assert started.returncode == 0, started.stdout + started.stderr
-        ray_cluster.connect(self.address, START_S)
+        ray_connection.connect(self.address, START_S)
 
     def __enter__(self) -> AutoscaledNodes:
         return self
@@ -158,7 +157,7 @@ class AutoscaledNodes:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        ray_cluster.disconnect()
+        ray_connection.disconnect()
         processes.end(self._mark, grace_s=0.0)
         self._folder.cleanup()
 

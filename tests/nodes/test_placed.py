@@ -17,10 +17,10 @@ import ray
 
 import ray_sched
 from ray_sched.client.client import Client
-from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
 from ray_sched.cluster.remote_group import RemoteGroup
 from ray_sched.config import Config, KindConfig
+from ray_sched.ray_access import named_actors
 from tests.addresses import module_addresses, new_address
 from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import executors, policy_status, supply
@@ -148,11 +148,11 @@ def test_a_restarted_policy_finds_the_executors_and_starts_no_second_set(client:
     eventually(all_have_left, "the executors of other tests leave")
     call = client.submit(stay)
     eventually(lambda: "runs" in client.set("restart") and supply(HOST)["there"] == 1, "it runs", START_S)
-    before = set(names.roles_by_group()[HOST])
+    before = set(named_actors.roles_by_group()[HOST])
     os.kill(policy_status(HOST)["pid"], signal.SIGKILL)
     try:
         eventually(lambda: supply(HOST)["there"] == 1, "the new process finds the executor")
-        assert set(names.roles_by_group()[HOST]) == before
+        assert set(named_actors.roles_by_group()[HOST]) == before
     finally:
         client.set("restart").add("may end")
     assert call.result(timeout=WAIT_S) is None

@@ -20,6 +20,7 @@ from ray_sched.client.client import Client
 from ray_sched.cluster import names, reservations
 from ray_sched.cluster.group import Group
 from ray_sched.config import Config
+from ray_sched.ray_access import named_actors
 from tests.addresses import module_addresses
 from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import all_reserved, answer, executors, pins, policy_status, reserved
@@ -62,7 +63,7 @@ def group() -> Iterator[Group]:
         yield started
         started.stop(STOP_S)
         assert all_reserved() == set()
-        assert names.roles_by_group() == {}
+        assert named_actors.roles_by_group() == {}
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,8 @@
   commit: f56f9b50
   moved:
     ray_sched.client.peers.older: ray_sched.client.peers.cloudburst
+    ray_sched.cluster.launch.running_groups: ray_sched.ray_access.running_groups
+    ray_sched.cluster.ray_environment: ray_sched.ray_access.ray_environment
     ray_sched.code.django_databases: ray_sched.releases.django_databases
     ray_sched.code.project: ray_sched.releases.project
     ray_sched.code.release_files: ray_sched.releases.release_files
@@ -56,3 +58,9 @@ reworded:
   "ray.__version__, ray_sched.__file__)": "ray.__version__, str(Path(ray_sched.__file__).resolve()))"
   '"errors", "moved", "pytest_plugin", "import_log"':
     '"errors", "pytest_plugin", "code", "code.import_log", "serialization", "serialization.moved"'
+  # These internal names have moved to `ray_sched.ray_access`.
+  "from ray_sched.cluster.launch.ray_cluster import disconnect, ":
+    "from ray_sched.ray_access.ray_connection import disconnect\nfrom ray_sched.cluster.launch.ray_cluster import "
+  "from ray_sched.cluster.launch import ray_cluster\n": "from ray_sched.ray_access import ray_connection as ray_cluster\n"
+  "names.actor_name(group.name, names.SCHEDULER), namespace=names.NAMESPACE":
+    'f"ray_sched:{group.name}:scheduler", namespace="ray_sched"'

@@ -18,11 +18,11 @@ import ray_sched
 from ray_sched.cli import starting
 from ray_sched.cli.main import main
 from ray_sched.cloudburst import CloudburstConnection
-from ray_sched.cluster.launch import processes, running_groups
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import snapshot
+from ray_sched.ray_access import processes, running_groups
 from tests.commands import PATIENCE_S, assert_nothing_left, run
 from tests.namespaces import UNSHARE
 from tests.security import stranger

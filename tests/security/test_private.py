@@ -17,8 +17,9 @@ import pytest
 import ray_sched
 from ray_sched.cli.starting import who_can_run_code
 from ray_sched.cloudburst import CloudburstConnection
-from ray_sched.cluster.launch import own_group, running_groups
+from ray_sched.cluster.launch import own_group
 from ray_sched.config import Config
+from ray_sched.ray_access import running_groups
 from ray_sched.wire import ports
 from ray_sched.wire.sockets import greets
 from tests.addresses import new_address

@@ -21,8 +21,8 @@ from ray_sched.cli.main import main
 from ray_sched.client import connecting
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
-from ray_sched.cluster.launch import ray_cluster
 from ray_sched.config.fields import fields
+from ray_sched.ray_access import ray_connection
 from tests.system.conftest import CONFIG
 
 ROOT = Path(__file__).parents[2]
@@ -41,8 +41,8 @@ def names(
     monkeypatch.setenv("RAY_SCHED_HOST", group.name)
     monkeypatch.setenv("RAY_SCHED_RAY_ADDRESS", cluster)
     # This process is connected to the Ray cluster already.
-    monkeypatch.setattr(ray_cluster, "connect", lambda address: None)
-    monkeypatch.setattr(ray_cluster, "disconnect", lambda: None)
+    monkeypatch.setattr(ray_connection, "connect", lambda address: None)
+    monkeypatch.setattr(ray_connection, "disconnect", lambda: None)
     monkeypatch.setattr(ray_sched, "start", ray_sched.connect)  # the notebook's test starts a group
     monkeypatch.setitem(sys.modules, "__main__", script := ModuleType("__main__"))
     yield (names := vars(script))

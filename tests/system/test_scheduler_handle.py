@@ -19,6 +19,7 @@ from ray_sched import DagFunction
 from ray_sched.client.client import Client
 from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
+from ray_sched.ray_access import named_actors
 from ray_sched.serialization import own_modules
 from tests.waiting import WAIT_S, eventually
 
@@ -387,7 +388,9 @@ def test_an_object_ref_is_refused_also_where_a_handle_is_known(scheduler: Any, c
 
 @pytest.fixture
 def own(group: Group) -> Any:
-    return ray.get_actor(names.actor_name(group.name, names.SCHEDULER), namespace=names.NAMESPACE)
+    return ray.get_actor(
+        named_actors.actor_name(group.name, names.SCHEDULER), namespace=named_actors.NAMESPACE
+    )
 
 
 def test_a_call_with_rays_own_handle_follows_its_registration_or_names_our_handle(own: Any) -> None:

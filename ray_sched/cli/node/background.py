@@ -17,8 +17,8 @@ from ray_sched.cli.node.definition import NodeDefinition, node_file
 from ray_sched.cli.node.progress import MessageTail
 from ray_sched.cli.node.ray_command import PORTS
 from ray_sched.cli.node.running import has_crashed, running_pid
-from ray_sched.cluster.launch import processes
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
+from ray_sched.ray_access import processes
 from ray_sched.wire.sockets import refuses
 
 _SAVED: Final = "saved"

@@ -14,10 +14,10 @@ from typing import Any, Final
 from ray_sched.cli.node.ray_command import RayCommand
 from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.policy_check import with_checked_policy
-from ray_sched.cluster.launch.processes import machine_id
-from ray_sched.cluster.launch.running_groups import state_folder
 from ray_sched.config import Config, PolicyConfig
 from ray_sched.errors import ConfigError
+from ray_sched.ray_access.processes import machine_id
+from ray_sched.ray_access.running_groups import state_folder
 from ray_sched.wire.curve import check_keys
 
 _OF_SESSION: Final = ("SSH_", "XDG_SESSION_", "XDG_RUNTIME_DIR", "DBUS_", "SUDO_", "MOTD_", "SHLVL", "TERM")

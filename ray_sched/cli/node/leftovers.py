@@ -17,10 +17,9 @@ from typing import Final
 import click
 
 from ray_sched.cli import stopping
-from ray_sched.cluster import ray_environment
-from ray_sched.cluster.launch import processes, running_groups
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
+from ray_sched.ray_access import processes, ray_environment, running_groups
 
 _POLL_S: Final = 0.1
 _EXIT_S: Final = 15.0

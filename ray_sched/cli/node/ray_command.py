@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from ray_sched.cluster import ray_environment
 from ray_sched.errors import ConfigError
+from ray_sched.ray_access import ray_environment
 
 GCS_PORT: Final = 6379
 PORTS: Final = {

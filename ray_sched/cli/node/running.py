@@ -24,13 +24,13 @@ from ray_sched.cli.node.definition import NodeDefinition, node_file
 from ray_sched.cli.node.progress import report
 from ray_sched.cli.node.ray_command import RayCommand, is_loopback_name, ray_program
 from ray_sched.cli.stopping import drain_lines
-from ray_sched.cluster import node_labels, ray_environment, ray_sessions
-from ray_sched.cluster.launch import processes, running_groups
+from ray_sched.cluster import node_labels, ray_sessions
 from ray_sched.cluster.launch.ray_cluster import first_value
 from ray_sched.cluster.launch.supervisor import INTERRUPTED, exit_code
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, ConfigError, NotRunningError, RaySchedError
 from ray_sched.journal.runtime_folder import keep_from_ageing
+from ray_sched.ray_access import processes, ray_environment, running_groups
 from ray_sched.wire.sockets import refuses
 
 _LOCK: Final = "lock"

@@ -12,10 +12,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from ray_sched.cluster.launch.processes import MAX_FILES
 from ray_sched.cluster.launch.supervisor import INTERRUPTED
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
+from ray_sched.ray_access.processes import MAX_FILES
 
 SERVICE: Final = "ray-sched-node"
 _UNIT_FILE: Final = Path(f"/etc/systemd/system/{SERVICE}.service")

@@ -13,11 +13,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from ray_sched.cluster import node_labels, ray_environment
-from ray_sched.cluster.launch import processes
+from ray_sched.cluster import node_labels
 from ray_sched.config import Config
 from ray_sched.config.fields import VARIABLE_PREFIX, Field, fields, no_setting, not_allowed
 from ray_sched.errors import ConfigError
+from ray_sched.ray_access import processes, ray_environment
 from ray_sched.serialization.json_bodies import is_structure, parse_json
 from ray_sched.wire.ports import FIRST_PLACED
 

@@ -119,8 +119,11 @@ def free_host() -> str:
 class _Group:
     def __init__(self, config: Config, *, is_last: bool) -> None:
         """`is_last` is True if no other group or program will ever have this group's address."""
-        from ray_sched.cluster import ray_environment  # these need Linux
-        from ray_sched.cluster.launch import running_groups, supervisor  # these need Linux
+        from ray_sched.cluster.launch import supervisor
+        from ray_sched.ray_access import (
+            ray_environment,  # these need Linux
+            running_groups,  # these need Linux
+        )
 
         ray_environment.check_version()
         self.host = config.host

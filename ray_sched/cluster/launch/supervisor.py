@@ -32,13 +32,14 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
-from ray_sched.cluster import names, ray_environment
+from ray_sched.cluster import names
 from ray_sched.cluster.bulk_imports import without_collections
-from ray_sched.cluster.launch import processes, ray_cluster, running_groups
+from ray_sched.cluster.launch import ray_cluster
 from ray_sched.cluster.launch.bound_ports import check_free
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
 from ray_sched.journal.runtime_folder import keep_from_ageing
+from ray_sched.ray_access import named_actors, processes, ray_connection, ray_environment, running_groups
 from ray_sched.wire.socket_owners import knows_owners
 
 if TYPE_CHECKING:
@@ -88,8 +89,8 @@ def forget_ended(host: str) -> None:
     if entry is None or entry.pid or entry.cluster_is_gone():
         return
     # Without a connection, the file stays: the group may still run.
-    with contextlib.suppress(NotRunningError), ray_cluster.connected(entry.ray_address):
-        if entry.group not in names.roles_by_group():
+    with contextlib.suppress(NotRunningError), ray_connection.connected(entry.ray_address):
+        if entry.group not in named_actors.roles_by_group():
             running_groups.forget(entry)
 
 
@@ -291,8 +292,8 @@ def _start_ray(
     """Start a Ray cluster, or connect to the configured one. Returns its address. Raises NotRunningError."""
     address = config.ray_address
     if address:
-        ray_cluster.connect(address)
-        undo.callback(ray_cluster.disconnect)
+        ray_connection.connect(address)
+        undo.callback(ray_connection.disconnect)
     else:
         with without_collections():
             importlib.import_module("ray")

@@ -11,12 +11,12 @@ from signal import SIGTERM
 
 import pytest
 
-from ray_sched.cluster import ray_environment
-from ray_sched.cluster.launch import processes, ray_cluster, running_groups, supervisor
-from ray_sched.cluster.launch.running_groups import RunningGroup
+from ray_sched.cluster.launch import ray_cluster, supervisor
 from ray_sched.cluster.launch.supervisor import FORWARDED, STOP_NOW
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError
+from ray_sched.ray_access import processes, ray_environment, running_groups
+from ray_sched.ray_access.running_groups import RunningGroup
 
 
 def test_ray_is_started_once_more_after_the_processes_of_the_first_try_have_ended(

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ray_sched.cluster.ray_environment import EVERY_NODE
+from ray_sched.ray_access.ray_environment import EVERY_NODE
 from tests.deploy.cluster.image import HOME, PROJECT
 from tests.deploy.cluster.local_cluster import MESSAGES, TOKEN, LocalCluster, Producer, Shop, local_cluster
 from tests.deploy.cluster.machines import SHARED, Machine, skip_unless_possible

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from ray._private.node import Node
 
-from ray_sched.cluster import ray_internals
+from ray_sched.ray_access import ray_internals
 
 PACKAGE = Path(ray_internals.__file__).parents[1]
 PRIVATE = re.compile(

@@ -12,10 +12,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from ray_sched.cluster.launch import processes, running_groups
-from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.errors import AlreadyRunningError, ConfigError, NotRunningError
 from ray_sched.journal.runtime_folder import runtime_folder
+from ray_sched.ray_access import processes, running_groups
+from ray_sched.ray_access.running_groups import RunningGroup
 
 HOST = "127.0.5.70"
 OWN = RunningGroup(HOST, "one", "", os.getpid(), processes.start_time(os.getpid()))

@@ -19,10 +19,10 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Final
 
-from ray_sched.cluster.launch import processes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, ConfigError, NotRunningError
 from ray_sched.journal.runtime_folder import runtime_folder
+from ray_sched.ray_access import processes
 
 RAY_TIMEOUT_S: Final = 5.0
 """Time that the head of a Ray cluster has to accept a connection."""

@@ -24,7 +24,7 @@ ctypes.CDLL(None).pthread_exit(None)
 """
 ENDING = """
 import os, socket, subprocess, sys, threading
-from ray_sched.cluster.launch import processes
+from ray_sched.ray_access import processes
 
 code, host, mark = sys.argv[1:]
 exiting = subprocess.Popen(

@@ -12,9 +12,9 @@ import secrets
 from collections.abc import Mapping
 from typing import Final
 
-from ray_sched.cluster import ray_internals
 from ray_sched.config.cores import usable_cores
 from ray_sched.errors import RaySchedError
+from ray_sched.ray_access import ray_internals
 
 OLDEST_RAY: Final = "2.53"
 NEWEST_RAY: Final = "2.61"

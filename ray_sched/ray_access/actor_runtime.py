@@ -1,4 +1,4 @@
-"""What runs the actors of a group: a Ray cluster, or the threads of `local_mode.py`."""
+"""What runs the actors of a group: a Ray cluster, or the threads of `cluster/local_mode.py`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import ray
 
-from ray_sched.cluster import ray_internals
+from ray_sched.ray_access import ray_internals
 
 
 class ActorRuntime:

@@ -9,6 +9,7 @@ import sys
 from typing import Final
 
 from ray_sched.errors import NotRunningError
+from ray_sched.ray_access.named_actors import INGRESS, NAMESPACE, actor_name, roles_by_group
 
 _JOB: Final = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """The variable that Ray sets for the program of a job."""
@@ -47,10 +48,10 @@ def group_host() -> str | None:
 
 def _print_host() -> None:
     """Join the Ray cluster whose address is this process's first argument, and print its group's address."""
-    from ray_sched.cluster.launch import ray_cluster
+    from ray_sched.ray_access import ray_connection
 
     try:
-        ray_cluster.connect(sys.argv[1])
+        ray_connection.connect(sys.argv[1])
         answer = {"host": _find()}
     except NotRunningError as error:
         answer = {"error": str(error)}
@@ -60,17 +61,20 @@ def _print_host() -> None:
 def _find() -> str | None:
     import ray
 
-    from ray_sched.cluster import names
+    from ray_sched.ray_access import actor_runtime
 
-    groups = sorted(group for group, roles in names.roles_by_group().items() if names.INGRESS in roles)
+    groups = sorted(group for group, roles in roles_by_group().items() if INGRESS in roles)
     if len(groups) > 1:
         raise NotRunningError(
             f"several scheduler groups are running in this Ray cluster: connect to one of {', '.join(groups)}"
         )
     if not groups:
         return None
+    ingress = actor_runtime.of(groups[0]).ray_handle(actor_name(groups[0], INGRESS), NAMESPACE)
+    if ingress is None:
+        raise NotRunningError(f"the scheduler group {groups[0]} has just stopped")
     try:
-        ready = ray.get(names.find(groups[0], names.INGRESS).ready.remote(), timeout=_ANSWER_S)
+        ready = ray.get(ingress.ready.remote(), timeout=_ANSWER_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
         raise NotRunningError(f"the scheduler group {groups[0]} is not responding: {error}") from None
     return str(ready["address"]).partition(":")[0]

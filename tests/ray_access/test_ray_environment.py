@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from ray_sched.cluster import ray_environment
-from ray_sched.cluster.ray_environment import ANY_RAY, HASH_SEED, NEWEST_RAY, OLDEST_RAY, OWN_CLUSTER
 from ray_sched.errors import RaySchedError
+from ray_sched.ray_access import ray_environment
+from ray_sched.ray_access.ray_environment import ANY_RAY, HASH_SEED, NEWEST_RAY, OLDEST_RAY, OWN_CLUSTER
 
 
 @pytest.mark.parametrize("installed", ["2.52.1", "2.62.0", "3.0.0.dev0"])
@@ -57,7 +57,7 @@ def test_ray_reads_the_variables_again_and_forgets_them() -> None:
 import os, ray
 from ray._private import ray_constants
 from ray._raylet import AuthenticationMode, get_authentication_mode
-from ray_sched.cluster.ray_environment import OWN_CLUSTER, variables
+from ray_sched.ray_access.ray_environment import OWN_CLUSTER, variables
 
 def settings():
     uses_uv = ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV
