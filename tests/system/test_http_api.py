@@ -7,7 +7,6 @@ import io
 import json
 import os
 import pickle
-import re
 import signal
 import socket
 import subprocess
@@ -24,6 +23,7 @@ from typing import Any
 import httpx
 import pytest
 from click.testing import CliRunner
+from PIL import Image, ImageStat
 
 import ray_sched
 from ray_sched.cli.main import main
@@ -323,12 +323,18 @@ def test_a_paused_function_accepts_jobs_and_only_the_groups_token_resumes_it(
 
 
 def test_a_truncated_image_fails_only_its_own_request(client: Client, http: httpx.Client) -> None:
-    guide = (Path(__file__).parents[2] / "docs/guides/model-service.md").read_text()
-    [code] = re.findall(r"^```py\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
-    names: dict[str, Any] = {"__name__": "guide"}
-    exec(re.sub(r"@ray_sched.function.*\n", "", code), names)
-    client.function(names["brightness"], name="brightness", batch_size=16, batch_wait_s=60)
-    names["Image"].new("L", (64, 64), 100).save(file := io.BytesIO(), "JPEG")
+    def brightness_of(image: bytes) -> float | ray_sched.HttpError:
+        try:
+            pixels = Image.open(io.BytesIO(image)).convert("L")  # `open` alone does not find a truncated file
+        except OSError as error:
+            return ray_sched.HttpError(422, f"the image cannot be read: {error}")
+        return ImageStat.Stat(pixels).mean[0]
+
+    def brightness(image: list[bytes]) -> list[float | ray_sched.HttpError]:
+        return [brightness_of(each) for each in image]
+
+    client.function(brightness, name="brightness", batch_size=16, batch_wait_s=60)
+    Image.new("L", (64, 64), 100).save(file := io.BytesIO(), "JPEG")
     bodies = [file.getvalue()] * 15 + [file.getvalue()[:-20]]
 
     def post(body: bytes) -> httpx.Response:
