@@ -231,9 +231,9 @@ def media_type_of(body: bytes) -> str:
     return next((kind for start, kind in _MEDIA_TYPES.items() if body.startswith(start)), ANY_BYTES)
 
 
-def data_url_of(body: bytes) -> str:
+def data_url_of(body: bytes) -> bytes:
     """Return bytes as the text that stands for them within JSON."""
-    return f"data:{media_type_of(body)};base64,{base64.b64encode(body).decode()}"
+    return b"data:%s;base64,%s" % (media_type_of(body).encode(), base64.b64encode(body))
 
 
 def is_sent_as_bytes(obj: Any) -> bool:

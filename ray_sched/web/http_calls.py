@@ -18,7 +18,7 @@ from typing import Any, Final
 from starlette.responses import Response
 from starlette.types import Receive
 
-from ray_sched.blobs.shared_files import LARGE_BYTES
+from ray_sched.blobs.shared_files import LARGE_BYTES, Content
 from ray_sched.client.calls.routing import Router
 from ray_sched.client.calls.submitter import ClientSide
 from ray_sched.client.connecting import contact_of_actor
@@ -35,7 +35,7 @@ from ray_sched.errors import BadMessageError, KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.kvs.watched import WatchedValues
-from ray_sched.serialization.values import data_url_of, error_in, media_type_of
+from ray_sched.serialization.values import data_url_of, error_in, media_type_of, value_in
 from ray_sched.signatures.signature import SIGNATURES
 from ray_sched.web import large_bodies, tokens
 from ray_sched.web.app_health import PERIOD_S, AppHealth
@@ -84,15 +84,14 @@ def json_of_state(state: Mapping[str, Any]) -> bytes:
 
 
 def _json_of(value: cb.Value) -> bytes:
-    return b'"%s"' % data_url_of(value.body).encode() if value.type == cb.BYTES else value.body
+    return b'"%s"' % data_url_of(value.body) if value.type == cb.BYTES else value.body
 
 
-async def _as_json(item: object, items: Items) -> AsyncIterator[bytes]:
+async def _as_json(item: bytes | Content | None, items: Items) -> AsyncIterator[bytes]:
     """Yield this item and the further ones. Raises ProblemError."""
     try:
         while item is not None:
-            assert isinstance(item, bytes), "JSON is never in a file"
-            yield _json_of(parse(cb.Value, item))
+            yield _json_of(parse(cb.Value, item if isinstance(item, bytes) else value_in(item) or b""))
             item = await items.take_async()
         _check(parse(cb.Value, items.future.raw(0)), items.future.what)
     except RaySchedError as error:

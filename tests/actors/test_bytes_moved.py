@@ -6,6 +6,7 @@ The whole group is in this process, so the kernel's counters of its TCP connecti
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import errno
 import gc
@@ -37,6 +38,7 @@ from ray_sched.kvs.transfers import Downloads
 from ray_sched.kvs.value_files import folder_of
 from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import dumps
+from ray_sched.web.event_streams import LINES
 from ray_sched.web.http_calls import HttpCalls, json_of_state, state_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
@@ -266,6 +268,39 @@ def test_the_result_of_an_http_call_moves_nothing(machine: Machine, web: HttpCal
         assert moved_by(lambda: answers.append(requested(web, name))).in_all < OVERHEAD
         assert answers == [ANSWERS[name]]
         eventually(lambda: not machine.blobs(), "the result is freed")
+    finally:
+        gc.enable()
+
+
+@pytest.mark.parametrize("count", [1, 4], ids=["closed early", "read to its end"])
+def test_the_items_of_an_http_stream_move_nothing(machine: Machine, web: HttpCalls, count: int) -> None:
+    def items():
+        yield from ("a" * SIZE, 1, PNG + bytes(SIZE))
+
+    async def read() -> None:
+        with web.receiving():
+            call = cb.FunctionCall(name="items")
+            response = await web.respond(call, (), WAIT_S, LINES, DEFAULTS, has_left.wait)
+            await response({"type": "http"}, receive, send)
+
+    async def receive() -> Any:
+        await has_left.wait()
+        return {"type": "http.disconnect"}
+
+    async def send(message: Any) -> None:
+        lines.extend(map(json.loads, message.get("body", b"").splitlines()))
+        if len(lines) == count:
+            has_left.set()
+            await asyncio.Event().wait()
+
+    machine.client.function(items, name="items")
+    lines, has_left = [], asyncio.Event()
+    gc.disable()
+    try:
+        assert moved_by(lambda: asyncio.run(read())).in_all < OVERHEAD
+        image = f"data:image/png;base64,{base64.b64encode(PNG + bytes(SIZE)).decode()}"
+        assert lines == ["a" * SIZE, 1, image][:count]
+        eventually(lambda: not machine.blobs(), "the items are freed")
     finally:
         gc.enable()
 

@@ -13,7 +13,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Generator, Iterator
+from collections.abc import AsyncGenerator, Generator, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -90,12 +90,14 @@ class ItemStream:
 
     def _add(self, item: Any) -> None:
         request, by_name = self._request, is_private(self._request.function)
+        value: cb.BlobRef | bytes
         if request.header.as_json:
-            value: cb.Value | cb.BlobRef = to_json_value(request.types.item(item))
+            value = to_json_value(request.types.item(item)).SerializeToString()
+            value = self._blob_if_large([memoryview(value)]) or value
         elif request.header.stay_bytes and may_be_large(item):
             value = pickled(partial(self._blob_or_value, by_name=by_name), item)
         else:
-            value = pickled(partial(to_value, by_name=by_name), item)
+            value = pickled(partial(to_value, by_name=by_name), item).SerializeToString()
         if request.is_unread:
             raise StoppedError(UNREAD)
         number = request.items or 0
@@ -103,20 +105,26 @@ class ItemStream:
             progress = cb.Progress(source=self._place, number=number, item=b"", file=value)
             self._sizes.append(value.size)
         else:
-            raw = within_limit(value.SerializeToString())
-            progress = cb.Progress(source=self._place, number=number, item=raw)
-            self._sizes.append(len(raw))
+            progress = cb.Progress(source=self._place, number=number, item=within_limit(value))
+            self._sizes.append(len(value))
         self._reports.progress(request, progress)
         request.items = number + 1
         self._reported_at = time.monotonic()
 
-    def _blob_or_value(self, item: Any, *, by_name: bool) -> cb.BlobRef | cb.Value:
-        request, parts = self._request, shared_files.parts_of(item, by_name=by_name)
-        if shared_files.size_of(parts) >= FILE_FACTOR * request.header.stay_bytes:
+    def _blob_or_value(self, item: Any, *, by_name: bool) -> cb.BlobRef | bytes:
+        parts = shared_files.parts_of(item, by_name=by_name)
+        if blob := self._blob_if_large(parts):
+            return blob
+        value = cb.Value(body=bytes(parts[0])) if len(parts) == 1 else to_value(item, by_name=by_name)
+        return value.SerializeToString()
+
+    def _blob_if_large(self, parts: Sequence[memoryview]) -> cb.BlobRef | None:
+        request = self._request
+        if 0 < FILE_FACTOR * request.header.stay_bytes <= shared_files.size_of(parts):
             name = blob_name(request.owner.address, request.owner.session, request.number)
             with contextlib.suppress(OSError):  # this machine has no space
                 return self._blobs.add(f"{name}.{request.items}", parts)
-        return cb.Value(body=bytes(parts[0])) if len(parts) == 1 else to_value(item, by_name=by_name)
+        return None
 
     def _wait_for_capacity(self, until: float) -> None:
         while not self._check_capacity() and time.monotonic() < until:

@@ -64,7 +64,7 @@ class GeneratorTypes:
 
 def _within_json(item: Any) -> Any:
     value = to_json_value(item) if is_sent_as_bytes(item) else None
-    return item if value is None or value.type != cb.BYTES else data_url_of(value.body)
+    return item if value is None or value.type != cb.BYTES else data_url_of(value.body).decode()
 
 
 class FunctionTypes:
