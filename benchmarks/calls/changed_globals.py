@@ -20,7 +20,8 @@ from joblib.externals.loky import get_reusable_executor
 import ray_sched
 
 WORKERS: Final = 3
-ITEMS: Final = 12
+ROWS: Final = (12, 0, 100), (120, 0, 40), (12, 10_000, 40), (120, 10_000, 20), (12, 800_000, 5)
+"""The items of a map, the numbers in an unchanged global list, and the rounds."""
 scale = 0
 samples: list[float] = []
 
@@ -29,7 +30,7 @@ def scaled(item: int) -> float:
     return scale * item + len(samples)
 
 
-def compare(pools: dict[str, Any], rounds: int) -> bool:
+def compare(pools: dict[str, Any], items: int, rounds: int) -> bool:
     """Print a row, and return whether ray_sched takes at most loky's time."""
     global scale
     wall_s: dict[str, list[float]] = {name: [] for name in pools}
@@ -37,11 +38,12 @@ def compare(pools: dict[str, Any], rounds: int) -> bool:
         scale += 1
         for name in sorted(pools, reverse=bool(scale % 2)):
             began = time.perf_counter()
-            results = [*pools[name].map(scaled, range(ITEMS))]
+            results = [*pools[name].map(scaled, range(items))]
             wall_s[name].append(time.perf_counter() - began)
-            assert results == [*map(scaled, range(ITEMS))]
+            assert results == [*map(scaled, range(items))]
     ours, loky = (median(wall_s[name][1:]) * 1e3 for name in ("ours", "loky"))
-    print(f"beside {len(samples):,} numbers: {ours:.1f} ms, loky {loky:.1f} ms, {ours / loky:.2f} times")
+    row = f"{items} items beside {len(samples):,} numbers"
+    print(f"{row}: {ours:.1f} ms, loky {loky:.1f} ms, {ours / loky:.2f} times")
     return ours <= loky
 
 
@@ -49,9 +51,9 @@ def measure() -> int:
     within = []
     with ray_sched.start(executors=WORKERS) as client, get_reusable_executor(WORKERS) as loky:
         assert client.group is not None and client.group.url  # waits until the last actors have started
-        for count, rounds in (0, 100), (10_000, 40), (800_000, 5):
+        for items, count, rounds in ROWS:
             samples[:] = [each / 2 for each in range(count)]
-            within.append(compare({"ours": client, "loky": loky}, rounds))
+            within.append(compare({"ours": client, "loky": loky}, items, rounds))
     return 0 if all(within) else 1
 
 
