@@ -95,10 +95,9 @@ else
 endif
 
 QUICK_TESTS := $(addprefix tests/,core scenarios journal serialization runtime observe basics test_errors.py)
-SEARCHES := $(addprefix tests/core/,jobs/test_ledger.py $(patsubst %,scheduling/test_%.py,guesses health mixes sizes))
 
 test-quick: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "$(FAST)" $(addprefix --ignore=,$(SEARCHES)) $(QUICK_TESTS)
+	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "$(FAST) and not heavy" $(QUICK_TESTS)
 
 # The seeds differ from day to day. A failure prints its seed. The instructions for AWS require Python 3.12.
 nightly: export SEED ?= $(shell date +%y%j)000

@@ -46,7 +46,10 @@ def check_calls(owner: CallOwner) -> None:
     assert {*queued} == {*waiting}
     assert sum(call.count for call in queued) == waiting.count == sum(waiting.number.values())
     assert waiting.bytes == sum(len(call.arguments) for call in queued)
-    assert waiting.by_program == Counter(program_of(call.id) for call in queued for _ in range(call.count))
+    by_program = Counter[str]()
+    for call in queued:
+        by_program[program_of(call.id)] += call.count
+    assert waiting.by_program == by_program
     assert waiting.oldest_at == min((call.came_at for call in queued), default=None)
     check_deferred(waiting)
     held = {call for call in calls if isinstance(call.state, Held) and not isinstance(call.state, RunsSteps)}

@@ -27,6 +27,7 @@ def next_command(world: SchedulerWorld, rng: random.Random) -> str:
     return rng.choice([rng.choice(commands), "report", "later 0.5s", f"later {rng.randrange(1, 12)}s"])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(50))
 def test_in_the_end_executors_have_the_functions_of_the_dags(seed: int) -> None:
     rng, world = random.Random(seed), SchedulerWorld()

@@ -21,12 +21,14 @@ from tests.actors.neighbours import HOST
 PRICES = 'def net(price):\n    return "with its code"\n'
 
 
+@pytest.mark.heavy
 def test_the_own_pickles_of_a_program_stay_as_they_are(tmp_path):
     (tmp_path / "prices.py").write_text(PRICES)
     program = Path(__file__).with_name("own_pickles.py")
     subprocess.run([sys.executable, program], env=os.environ | {"PYTHONPATH": str(tmp_path)}, check=True)
 
 
+@pytest.mark.heavy
 def test_using_a_client_changes_no_other_library(tmp_path):
     (tmp_path / "prices.py").write_text(PRICES)
     program = Path(__file__).with_name("other_libraries.py")

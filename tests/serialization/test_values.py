@@ -214,6 +214,7 @@ def test_numbers_that_json_does_not_have_become_null() -> None:
     assert json.loads(to_json_value(obj).body) == {"NaN": [None, 1.5], "b": [None, None]}
 
 
+@pytest.mark.heavy
 def test_bytes_do_not_depend_on_the_hash_seed() -> None:
     code = (
         "from ray_sched.serialization.values import dumps; print(dumps({'a': (1, 'x'), 'b': [None]}).hex())"
@@ -298,6 +299,7 @@ def test_missing_times_are_null_in_json() -> None:
     assert to_json_value([times, np.timedelta64("NaT", "s")]).body == b'[[["2020-01-02", null]], null]'
 
 
+@pytest.mark.heavy
 def test_pandas_missing_values_are_null_and_no_column_is_lost() -> None:
     program = """
 import sys

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import marshal
 import sqlite3
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.jobs.rows import Commit, Row
@@ -64,6 +65,22 @@ class _Connection(sqlite3.Connection):
         return 1 << 40
 
 
+def _new_database() -> _Connection:
+    return sqlite3.connect(":memory:", isolation_level=None, factory=_Connection, check_same_thread=False)
+
+
+@functools.cache
+def _with_tables() -> _Connection:
+    """Return a database without rows. Copying it is faster than creating the tables."""
+    connection: Any = _new_database()
+    for statement in CREATE_HISTORY:  # the store creates this table
+        connection.execute(statement)
+    file = JobFile("", is_durable=False)
+    file._connect = lambda: connection  # type: ignore[method-assign]
+    file.open()
+    return cast(_Connection, connection)
+
+
 class JobsInMemory(JobFile):
     """The real `JobFile`, on a database in memory."""
 
@@ -96,11 +113,8 @@ class JobsInMemory(JobFile):
         if self._spare:
             self._connection = self._spare.pop()
             return
-        self._connection = sqlite3.connect(
-            ":memory:", isolation_level=None, factory=_Connection, check_same_thread=False
-        )
-        for statement in CREATE_HISTORY:  # the store creates this table
-            self._connection.execute(statement)
+        self._connection = _new_database()
+        _with_tables().backup(self._connection)
 
     def _connect(self) -> Any:
         self._connections[2:] = []  # each process opens it again

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from ray_sched.config import Config
 from ray_sched.core.jobs.rows import Commit
 from ray_sched.core.runs.retry_rule import encode_backoff
 from ray_sched.core.values.results import IN_ROW_BYTES
@@ -21,7 +20,7 @@ from ray_sched.wire.message_types import ANSWERS, LEAVE
 from tests.core.checks import check_calls
 from tests.world.messages import ADDRESS, DAGS, arguments, header
 from tests.world.node import Node
-from tests.world.world import World
+from tests.world.world import World, config_with
 
 HOUR, DAY = 3600.0, 86_400.0
 PROGRAM = "0123456789abcdex"
@@ -39,7 +38,7 @@ class Head(World):
         self._runtime, self._path = folder / "runtime", folder / "store.db"
 
     def up(self, *, is_durable: bool = True, **settings: Any) -> Head:
-        self.config = Config().replace(**{"kvs.path": str(self._path) * is_durable}, **settings)
+        self.config = config_with({"kvs.path": str(self._path) * is_durable, **settings})
         return self._start()
 
     def _start(self) -> Head:

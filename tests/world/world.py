@@ -22,6 +22,7 @@ from ray_sched.ingress.cancellation import Reached
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import Reply
 from ray_sched.wire.message_types import ANSWERS
+from tests.core.tables import ON_EVERY_MACHINE
 from tests.world.ingress import HandlerHarness
 from tests.world.messages import PEER, error_of
 from tests.world.node import Node
@@ -30,9 +31,13 @@ START = 1_800_000_000.0
 """Friday, 2027-01-15, 08:00 UTC."""
 
 
+def config_with(settings: dict[str, Any]) -> Config:
+    return Config().replace(**(settings if "ray_address" in settings else ON_EVERY_MACHINE | settings))
+
+
 class World(HandlerHarness):
     def __init__(self, now: float, **settings: Any) -> None:
-        super().__init__(Config().replace(**settings))
+        super().__init__(config_with(settings))
         self.now, self.unix_s = now, START
         self.nodes: dict[int, Node] = {}
         """By their thread numbers."""

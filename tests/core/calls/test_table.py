@@ -154,6 +154,7 @@ def test_records_have_the_form_of_released_journals(
     assert fields == (b"", 1.0, state.phase, detail, values and values[0], 0, (), (2.0, event, detail))
 
 
+@pytest.mark.heavy
 @given(st.data())
 def test_the_records_restore_the_table_also_after_a_snapshot(data: st.DataObject) -> None:
     table, shortened = CallTable(10), []

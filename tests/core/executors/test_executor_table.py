@@ -197,6 +197,7 @@ STATUSES = st.builds(
 )
 
 
+@pytest.mark.heavy
 @given(
     st.lists(
         st.tuples(st.sampled_from([0.0, 0.1, 3.0]), STATUSES | st.sampled_from(ACTS), ADDRESSES, FUNCTIONS),

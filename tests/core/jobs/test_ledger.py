@@ -26,6 +26,8 @@ from tests.world.messages import ADDRESS, CHAIN, CLIENT, DIAMOND, error_of, give
 from tests.world.node import Node
 from tests.world.world import START
 
+pytestmark = pytest.mark.heavy
+
 
 def commits_of(head: Head) -> list[tuple[dict[str, str], int, int]]:
     """Note for each commit its states, and how many runs and replies were sent before it."""

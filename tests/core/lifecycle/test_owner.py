@@ -359,6 +359,7 @@ def test_a_pause_ends_after_a_restart_of_the_machine_and_its_clock(group: Group)
     assert ids(group.later(2 * CALL_BACKOFF.longest_s)) == ["1"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(20))
 def test_whatever_happens_each_call_gets_one_answer_and_none_waits_for_an_idle_executor(seed: int) -> None:
     group, rng, accepted = Group(2), random.Random(seed), list[str]()

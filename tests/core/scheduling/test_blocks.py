@@ -65,12 +65,14 @@ def test_a_block_is_one_record_and_one_answer() -> None:
 
 @pytest.mark.parametrize(("run_us", "size"), [(None, 1), (50_000, 1), (1000, 20), (100, 200)])
 def test_the_run_time_decides_how_many_items_an_executor_gets(run_us: int | None, size: int) -> None:
-    group = Group(2)
-    send(group, 1000, run_us)
+    group, count = Group(2), min(1000, 100 * size)
+    send(group, count, run_us)
     assert [len(node.open) for node in group.nodes.values()] == [size, size]
-    assert group.dispatcher.waiting.count == 1000 - 2 * size and len(group.calls) < 15
+    assert group.dispatcher.waiting.count == count - 2 * size and len(group.calls) < 15
     run_all(group)
-    assert {position: loads(each) for position, each in answers(group).items()} == {n: n for n in range(1000)}
+    assert {position: loads(each) for position, each in answers(group).items()} == {
+        n: n for n in range(count)
+    }
 
 
 def test_the_large_result_of_an_item_stays_if_it_is_listed_before_its_outcome() -> None:

@@ -315,6 +315,7 @@ def test_the_steps_of_a_lone_dag_skip_the_queue_and_go_where_they_would_have_gon
     assert sent_and_queued() == (sent, 12)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(20))
 def test_a_call_that_skips_the_queue_goes_where_it_would_have_gone(seed, monkeypatch) -> None:
     def sent_in_a_random_run() -> list[tuple[list[str], list[int]]]:

@@ -9,6 +9,8 @@ from tests.world import plain_queue
 from tests.world.plain_queue import AT_ONCE_S, Fault, FaultyGroup, Item, Phase, Run, Stage
 from tests.world.working import WorkingGroup
 
+pytestmark = pytest.mark.heavy
+
 GB = 10**9
 BROKEN = Fault("failing", from_s=0.0)
 

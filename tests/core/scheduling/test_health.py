@@ -15,6 +15,8 @@ from tests.core.scheduling.timed import Nodes, ip
 from tests.policies import Scripted
 from tests.world.messages import arguments, header
 
+pytestmark = pytest.mark.heavy
+
 AT_ONCE_S = 0.0005
 
 

@@ -4,6 +4,8 @@ import pytest
 
 from tests.world.mixes import Plan, draw, due_shares, shares_of, with_sizes
 
+pytestmark = pytest.mark.heavy
+
 SECONDS = 100.0
 SMALL_SHARE = 1 / 8
 """A smaller share is measured for longer, because a single turn of calls can be half of it in `SECONDS`."""

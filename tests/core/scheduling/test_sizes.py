@@ -21,6 +21,8 @@ from tests.world.group import Group
 from tests.world.messages import CHAIN, header, ids
 from tests.world.working import WorkingGroup
 
+pytestmark = pytest.mark.heavy
+
 GB = 10**9
 
 

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import cProfile
 import sys
 from functools import partial
 from typing import Any
@@ -180,21 +181,18 @@ def test_an_error_goes_through_a_long_chain_without_recursion() -> None:
 def test_the_work_for_a_call_is_linear_in_its_inputs() -> None:
     @without_collector()
     def function_calls(count: int) -> int:
-        group, names, calls = Pipelines(0), [*map(str, range(count))], [0]
+        group, names, profile = Pipelines(0), [*map(str, range(count))], cProfile.Profile()
         owner = group.owner
         group.submit(header(), *names)
-        sys.setprofile(lambda *_: calls.__setitem__(0, calls[0] + 1))
-        try:
+        with profile:
             owner.submit(header(), ["sum"], [b""], group.now, b"", [names])
             for name in names:
                 owner.dispatcher.waiting.remove(call := group.calls[name])
                 owner.attempts.end(call, SUCCEEDED, Result(b""), group.now)
                 owner.release_due(group.now)
-        finally:
-            sys.setprofile(None)
         [run] = group.join(0)
         assert len(inputs_of(run)) == count
-        return calls[0]
+        return sum(each.callcount for each in profile.getstats())
 
     assert function_calls(10_000) < 11 * function_calls(1000)
 

@@ -417,6 +417,7 @@ def test_why_names_the_unread_results_and_their_reader() -> None:
     )
 
 
+@pytest.mark.heavy
 def test_random_graphs_end_without_any_time_out() -> None:
     with_held = 0
     for seed in range(10):
