@@ -21,7 +21,13 @@ SINGLE_USERS = {
     "executor/code/release_finder.py": {"_frozen_importlib_external", "_NamespaceLoader"},  # importlib
     "executor/process/child_processes.py": {"_extra_reducers"},  # multiprocessing
     "executor/process/environment.py": {"_Environ", "_collections_abc", "_data", "_initializing"},  # os
-    "executor/process/leftovers.py": {"_cleanup"},  # subprocess
+    "executor/process/leftovers.py": {
+        "_cleanup",  # subprocess
+        "_executor",  # loky
+        "_forkserver",  # multiprocessing, as are the next two
+        "_forkserver_pid",
+        "_stop_unlocked",
+    },
     "executor/run/previews.py": {"_meta"},  # Django, which documents it
     "kvs/anna_client.py": {"_deserialize"},  # anna
     "runtime/spans.py": {"_TRACER_PROVIDER"},  # opentelemetry

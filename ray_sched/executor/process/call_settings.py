@@ -16,7 +16,7 @@ import contextvars
 from collections.abc import Callable
 
 from ray_sched.code.surroundings import ProcessSurroundings
-from ray_sched.executor.process import call_changes, environment
+from ray_sched.executor.process import call_changes, environment, leftovers
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.executor.process.thread_counts import ThreadCounts, ThreadLibraries, variables_for
 from ray_sched.executor.process.thread_settings import ThreadSettings, separate_context
@@ -74,6 +74,7 @@ class CallSettings:
         cores = self.cores
         self.use_cores(None)
         self.undo_changes()
+        leftovers.retire_reused_processes()
         self._program.save()
         self._program = switch_code() or self._without_program
         self._program.restore()

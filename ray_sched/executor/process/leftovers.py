@@ -1,10 +1,13 @@
-"""Removes what functions have left in an executor's process, while it has no call."""
+"""Removes what functions have left in an executor's process."""
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import multiprocessing
 import subprocess
+import sys
+import threading
 from typing import Final
 
 IDLE_S: Final = 2.0
@@ -31,6 +34,22 @@ def release_memory() -> None:
     """
     if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         trim(0)
+
+
+def retire_reused_processes() -> None:
+    """Make loky and multiprocessing's fork server start new processes when they are next used.
+
+    The present ones have the folder, modules and environment of the program that has started them. A waiting
+    call may still hold a pool, so nothing is killed: they exit when their last pool is gone.
+    """
+    for name in ("joblib.externals.loky.reusable_executor", "loky.reusable_executor"):
+        if loky := sys.modules.get(name):
+            vars(loky)["_executor"] = None
+    server = getattr(sys.modules.get("multiprocessing.forkserver"), "_forkserver", None)
+    if server is not None and server._forkserver_pid is not None:
+        with server._lock:
+            retired, server._forkserver_pid = copy.copy(server), None
+        threading.Thread(target=retired._stop_unlocked, name="executor-fork-server", daemon=True).start()
 
 
 def reap_children() -> None:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.waiting import WAIT_S
 
 EXECUTOR = (Path(__file__).with_name("scripts") / "two_programs.py").read_text()
@@ -21,6 +23,11 @@ def run(folder: Path, case: str) -> None:
 
 def test_each_program_has_its_own_settings(tmp_path: Path) -> None:
     run(tmp_path, "own_settings")
+
+
+@pytest.mark.parametrize("case", ["workers_of_joblib", "fork_server"])
+def test_reused_processes_serve_only_their_program_and_end_with_its_pools(tmp_path: Path, case: str) -> None:
+    run(tmp_path, case)
 
 
 def test_all_programs_get_the_variables_that_the_import_of_a_package_sets(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ import decimal
 import gc
 import io
 import logging
+import multiprocessing
 import os
 import random
 import socket
@@ -16,6 +17,7 @@ import warnings
 from pathlib import Path
 
 import numpy as np
+import psutil
 
 from ray_sched.code.sources import Manifest, pack
 from ray_sched.executor.code.program_modules import PYTHON, LoadedPrograms
@@ -103,6 +105,34 @@ def variables_of_an_import():
     installed.configure()
     programs.enter(second)
     assert (os.environ.get("AT_IMPORT"), os.environ.get("LATER")) == ("1", None)
+
+
+def reused_processes(new_pool, token_in):
+    programs.enter(first)
+    os.environ["TOKEN"] = "first"
+    with new_pool() as held:  # by a call that waits
+        assert token_in(held) == "first"
+        started = [each for each in psutil.Process().children(True) if "tracker" not in str(each.cmdline())]
+        programs.enter(second)
+        with new_pool() as pool:
+            assert token_in(pool) is None
+        programs.enter(first)
+        assert token_in(held) == "first"
+    assert started
+    while any(each.is_running() for each in started):
+        time.sleep(0.01)
+
+
+def workers_of_joblib():
+    import joblib
+
+    gc.disable()
+    reused_processes(lambda: joblib.Parallel(2), lambda pool: pool([joblib.delayed(os.getenv)("TOKEN")])[0])
+
+
+def fork_server():
+    context = multiprocessing.get_context("forkserver")
+    reused_processes(lambda: context.Pool(1), lambda pool: pool.apply(os.getenv, ["TOKEN"]))
 
 
 globals()[sys.argv[1]]()
