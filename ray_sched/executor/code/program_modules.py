@@ -19,7 +19,7 @@ import sys
 import tempfile
 import zipfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import cached_property, partial
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -326,7 +326,6 @@ class LoadedPrograms:
         """Return to an earlier `state`, without any check."""
         if program is not self.current:
             self._settings.switch_program(partial(self._switch, program))
-        self._settings.enter_program()
         if program is not None:
             program.variables.resume(variables)
 
@@ -468,8 +467,10 @@ class _Loader(SourceFileLoader):
         if "." not in module.__name__:
             own_modules.add(module)
         program, self._program = self._program, None  # the module may outlive this version
-        with program.importing(self.name) if program else nullcontext():
-            super().exec_module(module)
+        if program is None:
+            return super().exec_module(module)
+        with program.importing(self.name), program.settings.importing():
+            return super().exec_module(module)
 
 
 def _take(imports: _Imports) -> dict[str, ModuleType]:

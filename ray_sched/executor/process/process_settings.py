@@ -20,14 +20,15 @@ import tempfile
 import threading
 import traceback
 import warnings
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from contextvars import ContextVar
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, NamedTuple
 
 from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.executor.process import environment
 from ray_sched.executor.process.thread_counts import ThreadCounts
+from ray_sched.executor.process.thread_settings import changes_between, separate_context, set_copies
 
 _replaced_levels: Final[dict[str, int]] = {}
 """The levels that named loggers had before they got those of the present program."""
@@ -40,6 +41,14 @@ class _Setting(NamedTuple):
     set: Callable[[Any], object]
 
 
+class _Import(NamedTuple):
+    """What the import of a program's module has set in the context in which it ran."""
+
+    variables: Context
+    settings: dict[str, Any]
+    is_applied: ContextVar[bool]
+
+
 class ProgramSettings:
     """The settings of one program. Create the first of these objects before a function runs."""
 
@@ -50,6 +59,7 @@ class ProgramSettings:
         if surroundings.argv:
             self._of_process["sys.argv"] = [*surroundings.argv]
         self._log_levels: Mapping[str, int] = {}
+        self._imports: list[_Import] = []
 
     def use_log_levels(self, levels: Mapping[str, int]) -> None:
         """Give the named loggers the levels that they have in the program, which must be the active one."""
@@ -59,7 +69,7 @@ class ProgramSettings:
     def inherit(self, other: ProgramSettings) -> None:
         """Take over the settings of a program whose modules this one uses. Imports may have changed them."""
         own = "sys.path", "working directory"
-        self.counts = other.counts
+        self.counts, self._imports = other.counts, other._imports
         self._of_process = {name: value for name, value in other._of_process.items() if name not in own}
         self._of_context = _get_all(_OF_CONTEXT) if _context_owner.get() is other else other._of_context
 
@@ -80,6 +90,23 @@ class ProgramSettings:
                 owner._of_context = _get_all(_OF_CONTEXT)
             _set_all(_OF_CONTEXT, self._of_context)
             _context_owner.set(self)
+        for each in self._imports:
+            if not each.is_applied.get():
+                set_copies(each.variables)
+                _set_all(_OF_CONTEXT, each.settings)
+                each.is_applied.set(True)
+
+    @contextmanager
+    def importing(self) -> Iterator[None]:
+        """Record what an import sets in the present context. It runs only once, but calls have many."""
+        former, context = _get_all(_OF_CONTEXT), copy_context()
+        yield
+        changed = {name: value for name, value in _get_all(_OF_CONTEXT).items() if value != former.get(name)}
+        variables = changes_between(context, copy_context())
+        if changed or variables:
+            is_applied = ContextVar("import", default=False)
+            is_applied.set(True)
+            self._imports.append(_Import(separate_context(variables), changed, is_applied))
 
 
 _context_owner: Final[ContextVar[ProgramSettings | None]] = ContextVar("settings", default=None)
@@ -184,9 +211,24 @@ def _set_numpy_random(state: Any) -> None:
         numpy.set_state(state) if state else numpy.seed()
 
 
-def _set_numpy_errors(handling: dict[str, str] | None) -> None:
+def _get_numpy_errors() -> Any:
+    numpy = sys.modules.get("numpy")
+    return (
+        numpy.geterr() if numpy else {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
+    )
+
+
+def _set_numpy_errors(handling: dict[str, str]) -> None:
     if numpy := sys.modules.get("numpy"):
-        numpy.seterr(**handling or {"all": "warn", "under": "ignore"})
+        numpy.seterr(**handling)
+
+
+def _of_decimal(name: str) -> _Setting:
+    def get() -> Any:
+        value = getattr(decimal.getcontext(), name)
+        return dict(value) if isinstance(value, Mapping) else value
+
+    return _Setting(get, lambda value: setattr(decimal.getcontext(), name, value))
 
 
 def _set_path(path: list[str]) -> None:
@@ -219,9 +261,9 @@ _OF_PROCESS: Final = {
     "threading.excepthook": _variable(threading, "excepthook"),
     **{name: _variable(sys, name) for name in ("stdin", "stdout", "stderr", "excepthook")},
 }
+_DECIMAL: Final = "prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps", "flags"
+"""Each is a setting of its own, so that an import does not pass on the `localcontext` of a call."""
 _OF_CONTEXT: Final = {
-    "decimal": _Setting(lambda: decimal.getcontext().copy(), lambda saved: decimal.setcontext(saved.copy())),
-    "numpy.seterr": _Setting(
-        lambda: (numpy := sys.modules.get("numpy")) and numpy.geterr(), _set_numpy_errors
-    ),
+    "numpy.seterr": _Setting(_get_numpy_errors, _set_numpy_errors),
+    **{name: _of_decimal(name) for name in _DECIMAL},
 }

@@ -38,6 +38,7 @@ from ray_sched.runtime import nesting
 READ_ONLY: Final = (type, Enum, tzinfo, NullTranslations, ModuleType)
 """A local may pass these on, too. The last three are Django's time zone, language and URLconf."""
 Change = Callable[[], object]
+Variables = Mapping[contextvars.ContextVar[Any], Any]
 
 
 class ThreadSettings:
@@ -52,33 +53,35 @@ class ThreadSettings:
 
     def apply(self) -> None:
         """Give the present thread these settings."""
-        _set_copies(self.context)
+        set_copies(self.context)
         for change in self._changes:
             with suppress(Exception):  # a subclass of `threading.local` may refuse an attribute
                 change()
 
 
-def separate_context(original: contextvars.Context | None = None) -> contextvars.Context:
+def separate_context(original: Variables | None = None) -> contextvars.Context:
     """Return a context with copies of the values in another one, by default in the present one.
 
     Another thread must call `adopt_locals` in that context.
     """
     context = contextvars.Context()
-    context.run(_set_copies, contextvars.copy_context() if original is None else original)
+    context.run(set_copies, contextvars.copy_context() if original is None else original)
     return context
 
 
 def take_changes(task: contextvars.Context) -> None:
     """Set the variables that a task has changed in its copy of the present context."""
-    present = contextvars.copy_context()
-    changed = {
-        each: value for each, value in task.items() if each not in present or present[each] is not value
-    }
+    set_copies(changes_between(contextvars.copy_context(), task))
+
+
+def changes_between(old: contextvars.Context, new: contextvars.Context) -> Variables:
+    """Return the values that are new or replaced."""
+    changed = {each: value for each, value in new.items() if each not in old or old[each] is not value}
     changed.pop(nesting.caller, None)
-    _set_copies(changed)
+    return changed
 
 
-def _set_copies(original: Mapping[contextvars.ContextVar[Any], Any]) -> None:
+def set_copies(original: Variables) -> None:
     for variable, value in original.items():
         if (attributes := attributes_in(variable, value)) is None:
             variable.set(_copied(value))

@@ -30,6 +30,10 @@ def test_reused_processes_serve_only_their_program_and_end_with_its_pools(tmp_pa
     run(tmp_path, case)
 
 
+def test_calls_in_all_threads_get_what_an_import_has_set_in_its_context(tmp_path: Path) -> None:
+    run(tmp_path, "settings_of_an_import")
+
+
 def test_all_programs_get_the_variables_that_the_import_of_a_package_sets(tmp_path: Path) -> None:
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "site-packages" / "installed.py").write_text(

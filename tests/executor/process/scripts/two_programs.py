@@ -14,6 +14,7 @@ import tempfile
 import threading
 import time
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -105,6 +106,46 @@ def variables_of_an_import():
     installed.configure()
     programs.enter(second)
     assert (os.environ.get("AT_IMPORT"), os.environ.get("LATER")) == ("1", None)
+
+
+MONEY = """
+import contextvars, decimal, numpy
+decimal.getcontext().rounding = decimal.ROUND_HALF_UP
+decimal.getcontext().traps[decimal.FloatOperation] = True
+numpy.seterr(divide="raise")
+entries = contextvars.ContextVar("entries")
+entries.set(["import"])
+"""
+
+
+def settings_of_an_import():
+    Path("money.py").write_text(MONEY)
+    manifest = Manifest(os.getcwd(), {"money": os.getcwd()}, [], PYTHON)
+    program = programs.of(cb.Value(sources=pack(manifest, {"money.py": Path("money.py")}).archive))
+
+    def of_context():
+        context = decimal.getcontext()
+        return context.prec, context.rounding, context.traps[decimal.FloatOperation], np.geterr()["divide"]
+
+    def importing_call():
+        programs.enter(program)
+        decimal.getcontext().prec = 3
+        __import__("money").entries.get().append("call")
+
+    def later_call():
+        programs.enter(program)
+        entries = __import__("money").entries.get()
+        assert (*of_context(), entries) == (28, decimal.ROUND_HALF_UP, True, "raise", ["import"])
+
+    programs.enter(program)
+    usual = of_context()
+    for nested in (importing_call, later_call):
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(nested).result()
+    later_call()
+    programs.enter(second)
+    assert of_context() == usual
+    later_call()
 
 
 def reused_processes(new_pool, token_in):
