@@ -29,17 +29,34 @@ replaced: Final[dict[str, str | None]] = {}
 """The values that calls have replaced."""
 ignored: Collection[str] = ()
 """The variables that the layer of the cores saves and restores."""
+folder = ""
+"""The path that the working directory had when it was entered; "" if that is not known."""
 _chdir: Final = os.chdir
 
 
 @functools.cache
 def watch() -> None:
+    enter_folder(working_directory())
     environment.on_write = _on_write
     for name in ("chdir", "fchdir"):
         watched = _watched(getattr(os, name))
         setattr(os, name, watched)
         setattr(posix, name, watched)  # pickles name this module
     os.supports_fd.add(os.chdir)
+
+
+def follow_folder() -> None:
+    """If the working directory was removed or renamed, enter the one that has its path now."""
+    if working_directory() != folder and folder:
+        with suppress(OSError):
+            _chdir(folder)
+
+
+def enter_folder(path: str) -> None:
+    """Change the working directory without recording that. If it is missing, `follow_folder` tries again."""
+    global folder
+    folder = path
+    follow_folder()
 
 
 def present() -> Changes:
@@ -63,23 +80,28 @@ def redo(changes: Changes) -> None:
 
 
 def _value_of(name: str) -> str | None:
-    return working_directory() if name == _FOLDER else environment.value_of(name)
+    return folder if name == _FOLDER else environment.value_of(name)
 
 
 def _set(values: Changes) -> None:
     environment.swap({name: value for name, value in values.items() if name != _FOLDER})
     if "TZ" in values:
         time.tzset()
-    if folder := values.get(_FOLDER):
-        with suppress(OSError):  # it was removed
-            _chdir(folder)
+    if path := values.get(_FOLDER):
+        enter_folder(path)
 
 
 def _watched(change_folder: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(change_folder)
     def watched(*args: Any, **keywords: Any) -> None:
-        former = working_directory()
-        change_folder(*args, **keywords)
+        global folder
+        former, folder = folder, ""  # so that no other thread returns to it meanwhile
+        try:
+            change_folder(*args, **keywords)
+        except BaseException:
+            folder = former
+            raise
+        folder = working_directory()
         if former and _is_of_call():
             _record(_FOLDER, former)
 

@@ -122,6 +122,8 @@ class CallSettings:
 
     def enter_program(self) -> None:
         """Give the present thread and context the settings of the program, before they run its code."""
+        if self._program is not self._without_program:
+            call_changes.follow_folder()
         self._program.restore_in_context()
         self.enter_thread()
 

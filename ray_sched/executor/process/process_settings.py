@@ -26,7 +26,7 @@ from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, NamedTuple
 
 from ray_sched.code.surroundings import ProcessSurroundings
-from ray_sched.executor.process import environment
+from ray_sched.executor.process import call_changes, environment
 from ray_sched.executor.process.thread_counts import ThreadCounts
 from ray_sched.executor.process.thread_settings import changes_between, separate_context, set_copies
 
@@ -125,7 +125,7 @@ def _initial() -> tuple[dict[str, Any], dict[str, Any]]:
 def _get_all(settings: dict[str, _Setting]) -> dict[str, Any]:
     values = {}
     for name, setting in settings.items():
-        with suppress(Exception):  # for example, the working directory was removed
+        with suppress(Exception):  # a function may have replaced any part of a library
             values[name] = setting.get()
     return values
 
@@ -242,7 +242,7 @@ def _variable(module: object, name: str) -> _Setting:
 _OF_PROCESS: Final = {
     "environment": _Setting(environment.save, environment.restore),
     "sys.argv": _Setting(lambda: [*sys.argv], lambda argv: setattr(sys, "argv", [*argv])),
-    "working directory": _Setting(os.getcwd, os.chdir),
+    "working directory": _Setting(lambda: call_changes.folder, call_changes.enter_folder),
     "sys.path": _Setting(lambda: [*sys.path], _set_path),
     "umask": _Setting(_get_umask, os.umask),
     "warnings": _Setting(lambda: [*warnings.filters], _set_warning_filters),

@@ -34,6 +34,10 @@ def test_calls_in_all_threads_get_what_an_import_has_set_in_its_context(tmp_path
     run(tmp_path, "settings_of_an_import")
 
 
+def test_a_call_gets_the_folder_that_has_the_path_of_the_working_directory_now(tmp_path: Path) -> None:
+    run(tmp_path, "replaced_folder")
+
+
 def test_all_programs_get_the_variables_that_the_import_of_a_package_sets(tmp_path: Path) -> None:
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "site-packages" / "installed.py").write_text(

@@ -8,6 +8,7 @@ import logging
 import multiprocessing
 import os
 import random
+import shutil
 import socket
 import sys
 import tempfile
@@ -106,6 +107,23 @@ def variables_of_an_import():
     installed.configure()
     programs.enter(second)
     assert (os.environ.get("AT_IMPORT"), os.environ.get("LATER")) == ("1", None)
+
+
+def replaced_folder():
+    folder = Path("current").absolute()
+    folder.mkdir()
+    program = programs.of(cb.Value(sources=pack(Manifest(str(folder), {}, [], PYTHON), {}).archive))
+    programs.enter(program)
+    for number, between in enumerate([program, program, second, second]):
+        folder.rename(folder.with_name(f"old{number}")) if number % 2 else shutil.rmtree(folder)
+        programs.enter(between)
+        folder.mkdir()
+        (folder / str(number)).touch()
+        programs.enter(program)
+        assert os.listdir() == [str(number)]
+    os.chdir("/")  # as an import or a `setup` may
+    programs.enter(program)
+    assert os.getcwd() == "/"
 
 
 MONEY = """
