@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dis
 import functools
+import re
+import sys
 from collections.abc import Iterable, Iterator, Sequence, Set
 from types import CodeType, FunctionType
 from typing import Final, NamedTuple
@@ -16,6 +18,8 @@ _ATTRIBUTE: Final = ("LOAD_ATTR", "LOAD_METHOD")
 _STORES_GLOBAL: Final = ("STORE_GLOBAL", "DELETE_GLOBAL")
 _STORES_ATTRIBUTE: Final = ("STORE_ATTR", "DELETE_ATTR")
 _STORES_CELL: Final = ("STORE_DEREF", "DELETE_DEREF")
+_NULL: Final = re.compile(r"^NULL(\|self)? \+ | \+ NULL(\|self)?$")
+"""How `dis` shows a load that begins a call."""
 _IMPORTERS: Final = frozenset(("import_module", "__import__", "modules"))
 UNKNOWN_MODULE: Final = "*"
 """Stands for a module that is only found when the function runs, such as one with a computed name."""
@@ -44,6 +48,9 @@ class Uses(NamedTuple):
     """The names of those, except for the attributes of `self`. A call of `setattr` counts by that name."""
     finds_own_module: bool
     """Whether it has `sys.modules[__name__]` or `import_module(__name__)`."""
+    lists_subclasses: bool
+    passed: Set[str]
+    """The global variables and attributes whose values it may use for more than calling them."""
 
 
 @functools.lru_cache(maxsize=10_000)
@@ -55,12 +62,15 @@ def uses_of(code: CodeType) -> Uses:
     aliases: list[tuple[str, Path, str]] = []  # a module, a path in it, and the local variable for that
     stored_globals: set[str] = set()
     assigned: set[str] = set()
+    passed: set[str] = set()
     stores_attribute = finds_own_module = False
     for inner in codes_in(code):
         steps = [step for step in dis.get_instructions(inner) if step.opname != "EXTENDED_ARG"]
         module = ""
         for index, step in enumerate(steps):
             kind = step.opname
+            if kind in (*_GLOBAL, *_ATTRIBUTE) and not _is_called(steps, index):
+                passed.add(step.argval)
             if kind in _STORES_ATTRIBUTE:
                 stores_attribute = True
                 if names_of(steps[index - 1])[-1] != "self":
@@ -100,7 +110,24 @@ def uses_of(code: CodeType) -> Uses:
         imports.append(Import(module, frozenset(start + path for path in local_paths.get(name, [()]))))
     assigned |= stored_globals | (global_paths.keys() & {"setattr", "delattr"})
     stores = stores_attribute or bool(assigned)
-    return Uses(global_paths, local_paths, imports, stored_globals, stores, assigned, finds_own_module)
+    lists_subclasses = any("__subclasses__" in inner.co_names for inner in codes_in(code))
+    return Uses(
+        global_paths, local_paths, imports, stored_globals, stores, assigned, finds_own_module,
+        lists_subclasses, passed,
+    )  # fmt: skip
+
+
+def _is_called(steps: Sequence[dis.Instruction], index: int) -> bool:
+    """Return whether an instruction loads the function of a call. Python 3.10 shows that only for methods."""
+    if steps[index + 1].opname in _ATTRIBUTE:
+        return False
+    if sys.version_info >= (3, 13) and steps[index + 1].opname == "PUSH_NULL":
+        return True
+    first = index
+    while steps[first].opname in _ATTRIBUTE:
+        first -= 1
+    loads = steps[first], steps[index]
+    return steps[index].opname == "LOAD_METHOD" or any(_NULL.search(step.argrepr) for step in loads)
 
 
 def _is_module_key(steps: Sequence[dis.Instruction], index: int) -> bool:

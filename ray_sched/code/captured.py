@@ -152,6 +152,9 @@ class Captured:
             if not self._visit(value):
                 self._visit_mutable(value)
         self._walker = None
+        self.lists_subclasses = any(uses_of(each.__code__).lists_subclasses for each in self.functions)
+        for cls in self.classes if self.lists_subclasses else ():
+            self._follow(partial(_latest_subclass, cls))
 
     def is_same(self) -> bool:
         """Return whether all variables still refer to the same objects. Each call runs this."""
@@ -615,6 +618,10 @@ def attribute_of(value: Any, name: str) -> Any:
         return getattr(value, name, None)
     except Exception:  # a proxy may raise anything
         return None
+
+
+def _latest_subclass(cls: type) -> type | None:
+    return next(reversed(type.__subclasses__(cls)), None)
 
 
 def _content(cell: CellType) -> Any:

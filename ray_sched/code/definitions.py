@@ -37,6 +37,7 @@ from ray_sched.serialization import own_modules, pickling, unpickling
 from ray_sched.serialization.pickling import PickledCall
 
 MAX_TEMPLATES: Final = 10_000
+MAX_STORED_VALUES: Final = 100_000
 _OF_HANDLES: Final = placeholders.__name__.encode(), b"ray_sched.client."
 """The pickles of futures and shared values name these modules."""
 _COMPREHENSIONS: Final = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
@@ -241,7 +242,10 @@ def captured_with(function: Any, code: ReachedCode) -> Captured:
     return Captured(function, *parts["arguments"], *parts["definitions"])
 
 
-# --- futures and shared values ---
+# --- futures, shared values and stored values ---
+
+in_stored_values: Final = BoundedDict[str, ReachedCode](MAX_STORED_VALUES)
+"""By store key: `in_value` for what this program has stored there."""
 
 
 def in_value(code: Iterable[Any]) -> ReachedCode:
@@ -268,11 +272,23 @@ def in_value(code: Iterable[Any]) -> ReachedCode:
 
 def in_results(captured: Captured) -> ReachedCode:
     """Return what `in_value` does for the results of a function: its classes and inner functions."""
-    found = set(in_value(captured.classes))
+    found = set(in_value([*captured.classes, *_passed_functions(captured.functions)]))
     for function in captured.functions:
         _, *inner = codes_in(function.__code__)
         found.update(_templates_for(filter(_is_function, inner), function.__globals__))
     return frozenset(found)
+
+
+def _passed_functions(functions: list[FunctionType]) -> list[FunctionType]:
+    """Return the functions of modules that the first one may return: those that are not only called."""
+    of_modules = [each for each in functions[1:] if "." not in each.__qualname__ and pickling.home_of(each)]
+    if not of_modules:
+        return []
+    named = {name for each in functions for code in codes_in(each.__code__) for name in code.co_names}
+    only_called = {functions[0].__name__, *named}.difference(
+        *[uses_of(each.__code__).passed for each in functions]
+    )
+    return [each for each in of_modules if each.__name__ not in only_called]
 
 
 def _is_function(code: CodeType) -> bool:

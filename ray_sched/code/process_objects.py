@@ -18,7 +18,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
-from ray_sched.code.byte_code import codes_in, uses_of
+from ray_sched.code.byte_code import uses_of
 from ray_sched.code.captured import Captured
 from ray_sched.runtime import program_warnings
 from ray_sched.runtime.remote_errors import PACKAGE_FOLDER
@@ -68,7 +68,7 @@ def _problems(captured: Captured) -> Iterator[str]:
         yield "looks into the module __main__, which lacks the script's variables: use them by their names"
     if any("globals" in uses.global_paths for uses in of_script):
         yield "calls globals(), which has only the script's variables that it names: move it into a module"
-    if any("__subclasses__" in code.co_names for f in captured.functions for code in codes_in(f.__code__)):
+    if captured.lists_subclasses:
         for base in captured.classes:
             subclasses: list[type] = type.__subclasses__(base)
             for cls in subclasses:

@@ -43,6 +43,29 @@ def local_class(given):
 in_cell, in_default, in_cached = closure(shared), lambda held=shared: held, functools.cache(closure(shared))
 in_class = local_class(shared)()
 """,
+    "lazy.py": """
+import functools, threading
+size = 1
+def read(): return size
+class Loader:
+    def __init__(self): self.lock, self.parts = threading.Lock(), ([],)
+    def __call__(self):
+        self.parts[0].append(size)
+        return self.parts[0][0]
+class Memoized:
+    def __init__(self, function): functools.update_wrapper(self, function)
+    def __call__(self): return vars(self).setdefault("result", self.__wrapped__())
+@Memoized
+def decorated(): return size
+class Service:
+    def __init__(self): self.get = functools.cache(read)
+loader, table, service, local = Loader(), {"read": functools.cache(read)}, Service(), threading.local()
+locks = {"first": threading.Lock()}
+""",
+    "more_locks.py": "import lazy\nlazy.locks['second'] = lazy.locks['first']",
+    "formats.py": "names, level = [], 1\ndef read(): return names, level",
+    "with_csv.py": "import formats\nformats.names.append('csv')\nformats.level = 5\ndef run(): pass",
+    "with_xml.py": "import formats\nformats.names.append('xml')\nformats.level = 6\ndef run(): pass",
     "loading.py": "import functools\n@functools.cache\ndef load(): return open('data.txt').read()",
     "views.py": "from framework.conf import settings\ndef secret(): return settings.secret",
 }

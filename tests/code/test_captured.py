@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from ray_sched.code.byte_code import uses_of
 from ray_sched.code.captured import Captured
 
 settings = {"scale": 1}
@@ -64,3 +66,9 @@ def test_objects_that_can_change_are_not_constant() -> None:
 @pytest.mark.parametrize("function", [abs, math.sqrt, np.mean, lambda x: np.mean(x) + len("a") + math.pi])
 def test_installed_functions_and_modules_are_constant(function: Callable[..., Any] | ModuleType) -> None:
     assert Captured(function).is_constant  # type: ignore[arg-type]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="the bytecode does not show what is called")
+def test_a_function_that_is_only_called_is_not_passed():
+    source = "lambda x: (a(b), m.c(d, e(x)), x.f(m.g), h.i, x(j)(k=l), [n, x(1)], (o if x else p)(1))"
+    assert uses_of(eval(source).__code__).passed - {"p"} == {*"bmdghijlno"}

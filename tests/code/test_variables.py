@@ -60,6 +60,36 @@ import closures
 for type(closures.in_class).held in 1, 2:
     same(lambda: closures.in_class())
 """,
+    "a result that a call has left in a module's object": """
+import lazy
+ways = [
+    lambda: lazy.loader(), lambda: lazy.decorated(), lambda: lazy.table["read"](), lambda: lazy.service.get(),
+    lambda: vars(lazy.local).setdefault("size", lazy.size),
+]
+for way in ways:
+    for lazy.size in 2, 3, 1:
+        assert call(way) == call(way) == lazy.size, ways.index(way)
+""",
+    "an import in a call adds to an object that cannot be sent": """
+import lazy
+def names():
+    import more_locks
+    return lazy.size, [*lazy.locks]
+for lazy.size in 2, 3:
+    assert call(names) == (lazy.size, ["first", "second"])
+""",
+    "imports change another module's variables": """
+import formats, with_csv, with_xml
+formats.level = 7
+read = formats.read
+for function in lambda: (with_csv.run(), read()), read, lambda: (with_xml.run(), read()), read:
+    same(function)
+""",
+    "an import changes a variable that only another function uses": """
+import formats, with_csv
+for function in formats.read, with_csv.run, formats.read:
+    same(function)
+""",
     "a cached function": """
 for settings.scale in (10, 20):
     assert call(settings.cached, 2) == 2 * settings.scale

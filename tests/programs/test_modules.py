@@ -157,6 +157,36 @@ client.submit(lambda: settings.connection).result()
     assert "settings:connection cannot be pickled" in errors
 
 
+def test_variables_that_stored_objects_and_returned_functions_use(program: Program) -> None:
+    helper = """
+limit = 1
+class Model:
+    def __call__(self): return limit
+def score(): return limit
+def pick(): return score
+def pick_from_table(): return table["score"]
+table = {"score": score}
+"""
+    main = """
+import helper
+class Own:
+    def __call__(self): return rate
+def evaluate(given): return given()
+rate = 1
+client.put("of module", helper.Model())
+client.put("of script", Own())
+given = [client.submit(helper.pick), client.submit(helper.pick_from_table)]
+given += map(ray_sched.CloudburstReference, ["of module", "of script"])
+for each in given:
+    helper.limit = rate = rate + 1
+    print(client.submit(evaluate, each).result(), end=" ")
+    helper.limit = rate = rate + 1
+    print(*set(client.map(evaluate, [each] * 20)), end=" ")
+"""
+    program.write({"helper.py": helper, "main.py": CONNECT + main})
+    assert program.run() == "2 3 4 5 6 7 8 9 "
+
+
 def test_edited_module_and_helper(program: Program) -> None:
     """As in a notebook: a cell is run again, and a module is loaded again."""
     program.write({

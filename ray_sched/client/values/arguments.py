@@ -160,6 +160,8 @@ def _add_arguments(
         try:
             if isinstance(argument, (Future, Shared)):
                 note_code(argument.code)
+            elif type(argument) is CloudburstReference and argument.key in definitions.in_stored_values:
+                note_code(definitions.in_stored_values[argument.key])
             obj = argument.reference() if isinstance(argument, Future) else argument
             if type(obj) is Shared:
                 obj = CloudburstReference(obj.key)

@@ -25,6 +25,7 @@ from ray_sched.core.values.references import may_refer
 from ray_sched.runtime.placeholders import using
 from ray_sched.serialization import arrays, pickling, unpickling
 from ray_sched.serialization.item_pickler import ItemPickler
+from ray_sched.serialization.reference import CloudburstReference
 from ray_sched.serialization.values import dumps_small
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import delimited
@@ -68,8 +69,9 @@ class _Pickler(ItemPickler):
         """The program's code that the pickles have met. That of a common value is met only once."""
 
     def reduce_object(self, obj: Any) -> Any:
-        if type(obj) is Shared:
-            raise ValueError("the call may need the definitions of a shared value")
+        is_stored = type(obj) is CloudburstReference and obj.key in definitions.in_stored_values
+        if is_stored or type(obj) is Shared:
+            raise ValueError("the call may need the definitions of a shared or stored value")
         return super().reduce_object(obj)
 
     def reduce_code(self, obj: Any) -> Any:

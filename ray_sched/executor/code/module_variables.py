@@ -2,8 +2,12 @@
 
 The modules exist once in a process, so they have one *epoch* at a time: values that the program had together,
 and what calls have made of them. A function whose variables agree with the epoch adds those that are missing.
-Any other function begins a new epoch: all variables are set anew, and all caches are cleared. The functions
-of an earlier epoch are loaded again, because their scripts may rely on its state.
+Any other function begins a new epoch: all variables are set anew, all caches are cleared, and the objects
+that cannot be sent are reset. The functions of an earlier epoch are loaded again, because their scripts may
+rely on its state.
+
+The program's values include the effects of its imports. So a function's modules are imported before its
+variables are set, and an import that changes a variable ends the epoch.
 
 Versions of a script share the modules, but each has its own script variables. So a function also begins a new
 epoch if calls have left a state that spans both: a module's flag may say that the script's table is loaded.
@@ -21,6 +25,7 @@ checksums are verified (see `code/changed_code.py`).
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -35,6 +40,7 @@ from weakref import WeakSet
 from ray_sched.code import contents, sources
 from ray_sched.code import variables as marks
 from ray_sched.code.captured import (
+    CACHED,
     MISSING,
     Place,
     caches_of,
@@ -48,6 +54,7 @@ from ray_sched.code.captured import (
 from ray_sched.code.changed_code import CODE, UNIT, behavior_of, checksum_of
 from ray_sched.code.hashes import hash_of, hash_of_parts, shortened
 from ray_sched.code.large_variables import LARGE_BYTES
+from ray_sched.executor.code.unsent_objects import Contents, UnsentObjects
 from ray_sched.runtime import program_warnings
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.own_modules import is_own
@@ -125,6 +132,8 @@ class _Epoch:
     """Those with variables of the script. The set is emptied by a warning about them."""
     of_nested_calls: SavedVariables | None = None
     """The epoch that was used while this one was held. It is used again, with what its calls have loaded."""
+    is_outdated: bool = False
+    """Whether an import has changed a variable after it was set."""
 
 
 @dataclass(eq=False)
@@ -136,6 +145,7 @@ class SavedVariables:
     """Whether the function waits for nested calls, and so holds the epoch."""
     objects: dict[Place, Any] = field(default_factory=dict)
     """What they had at the end of that epoch. The function may have changed them."""
+    unsent: Contents = field(default_factory=dict)
 
 
 class ModuleVariables:
@@ -144,7 +154,12 @@ class ModuleVariables:
     def __init__(self) -> None:
         self.is_fixed = False
         """Whether the epoch never ends, because a `setup` may have assigned variables."""
+        self.unsent = UnsentObjects()
         self._epoch = _Epoch()
+        self._seen: set[Place] = set()
+        """The variables whose original values were searched for caches and unsent objects."""
+        self._inner_caches: set[Any] = set()
+        """The cached functions in these values."""
         self._imported: dict[Place, Any] = {}
         """The original values of the variables that were set."""
         self._names: dict[Place, set[str]] = {}
@@ -176,6 +191,7 @@ class ModuleVariables:
             self._epoch = saved.epoch
             for place, value in saved.objects.items():
                 self._replace(place, value)
+            self.unsent.refill(saved.unsent)
 
     def are_set(self, variables: SentVariables, before_change: CheckChange) -> bool:
         """Return whether a function can run without `set`. Each of its calls runs this."""
@@ -184,7 +200,7 @@ class ModuleVariables:
         if variables.is_mutable:
             self._leave_held_epoch(before_change)
         epoch = self._epoch
-        if variables.epoch is not epoch:
+        if variables.epoch is not epoch or epoch.is_outdated:
             return False
         if epoch.latest is not variables:
             if self._has_state_of_script(variables):
@@ -200,6 +216,7 @@ class ModuleVariables:
         if variables.is_mutable:
             self._leave_held_epoch(before_change)
         try:
+            self._import_modules(variables)
             if not self.is_fixed and not self._agrees(variables):
                 before_change(False)
                 self._end_epoch()
@@ -248,6 +265,14 @@ class ModuleVariables:
 
     # --- epochs ---
 
+    def _import_modules(self, variables: SentVariables) -> None:
+        modules = sorted({Place.parse(name).module for name in variables.stamps}.difference(sys.modules))
+        names = self._epoch.stamps if modules and not self.is_fixed else ()
+        before = {name: _checksum_at(name) for name in names}
+        for module in modules:
+            _owner(Place(module, "", ""))
+        self._epoch.is_outdated |= any(_checksum_at(name) != before[name] for name in before)
+
     def _is_held(self, epoch: _Epoch | None) -> bool:
         return any(each.is_of_caller and each.epoch is epoch for each in self._saved)
 
@@ -271,7 +296,8 @@ class ModuleVariables:
         """Return whether the epoch is a state of the program that has sent these variables."""
         stamps = self._epoch.stamps
         return (
-            all(stamps.get(name, stamp) == stamp for name, stamp in variables.stamps.items())
+            not self._epoch.is_outdated
+            and all(stamps.get(name, stamp) == stamp for name, stamp in variables.stamps.items())
             and not self._has_state_of_script(variables)
             and self._has_same_sharing(variables.units)
         )
@@ -360,18 +386,22 @@ class ModuleVariables:
 
     def _end_epoch(self) -> None:
         """Give the variables their original objects, and remove what calls have added or cached."""
+        caches = {*self._inner_caches}
         for owner, names in self._names.items():
             holder = _owner(owner)
             for name, value in [*vars(holder).items()]:
                 if name not in names and _is_data(holder, name, value):
                     self._imported.setdefault(owner._replace(name=name), MISSING)
-                for cached in () if owner.owner else caches_of(value):
-                    if is_own(cached.__module__):
-                        self._has_caches |= cached.cache_info().currsize > 0
-                        cached.cache_clear()
+                caches.update(() if owner.owner else caches_of(value))
+        for cached in caches:
+            if is_own(cached.__module__):
+                self._has_caches |= cached.cache_info().currsize > 0
+                cached.cache_clear()
         for saved in self._saved:
             if saved.epoch is self._epoch:
                 saved.objects = {place: _get(place) for place in self._imported}
+                saved.unsent = self.unsent.contents()
+        self.unsent.refill(self.unsent.imported)
         for place, value in reversed([*self._imported.items()]):
             self._replace(place, value)
             if place.name in UNIT or place.name.startswith("default "):  # each code has its own positions
@@ -391,6 +421,9 @@ class ModuleVariables:
             for owner in {place._replace(name=""), Place(place.module, "", "")} - self._names.keys():
                 with suppress(AttributeError):  # the file lacks it, and the checksums report that
                     self._names[owner] = {*vars(_owner(owner))}
+            if place.name and place not in self._seen:
+                self._seen.add(place)
+                self._note_original(place, unit.sent)
         if unit.sent[:1] in (marks.MEMBERS, marks.DEFINED, marks.NOT_SENT):
             self._check(first, unit.sent)
         else:
@@ -399,6 +432,14 @@ class ModuleVariables:
                     self._replace(Place.parse(name), each.value)
                     epoch.values[name] = each
         epoch.stamps.update({name: variables.stamps[name] for name in every})
+
+    def _note_original(self, place: Place, sent: bytes) -> None:
+        """Find what the end of an epoch has to reset within a variable's original value."""
+        with suppress(AttributeError):  # the file lacks it
+            if not is_code(value := _get(place)) and not marks.is_too_large(sent):
+                self._inner_caches.update(each for each in objects_in(value) if type(each) is CACHED)
+                if sent[:1] in (marks.DEFINED, marks.NOT_SENT):
+                    self.unsent.add(value)
 
     def _values_of(self, unit: _Unit, taken: Mapping[int, object]) -> list[_Set]:
         """Return the values for a unit's variables. They have none of the objects that are `taken`."""

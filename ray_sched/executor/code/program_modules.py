@@ -469,7 +469,7 @@ class _Loader(SourceFileLoader):
         program, self._program = self._program, None  # the module may outlive this version
         if program is None:
             return super().exec_module(module)
-        with program.importing(self.name), program.settings.importing():
+        with program.importing(self.name), program.settings.importing(), program.variables.unsent.importing():
             return super().exec_module(module)
 
 

@@ -373,6 +373,27 @@ with warnings.catch_warnings(record=True) as caught:
 assert ["may lack Square" in str(each.message) for each in caught] == [True]
 
 
+class Rule:
+    pass
+
+
+def rules():
+    return [each.__name__ for each in Rule.__subclasses__()]
+
+
+for _ in range(2):  # the first pickle of a class adds an attribute, which looks like a change
+    assert client.submit(rules).result() == []
+
+
+class Later(Rule):
+    pass
+
+
+with warnings.catch_warnings(record=True) as caught:
+    client.submit(rules).result()
+assert ["may lack Later" in str(each.message) for each in caught] == [True]
+
+
 # %% a method reads a global variable behind any descriptor
 class Computed:
     def __init__(self, method):
