@@ -7,7 +7,8 @@
    its own reservation, and a higher priority passes those of lower ones.
 3. A function that waits for a nested call keeps what it holds, and its own executor may run that call. If the
    call can fit nowhere beside the waiting functions, it *borrows* what they hold. Otherwise both would wait
-   for ever. A generator that waits for its reader lends to any call, for the same reason.
+   for ever. A generator that waits for its reader lends to any call, for the same reason. Its executor
+   decides when it has waited for long enough (`Executor.takes_any`), so that call borrows at once.
 
 What is held follows from the calls of the sessions. So it needs no journal, and ends with the attempt.
 """
@@ -31,9 +32,8 @@ PATIENCE: Final = 3
 """A call lets those of its own program pass for this many of their run times. A gap often opens meanwhile."""
 BORROW_AFTER_S: Final = 0.05
 """A function reports that it waits even when its result is on the way. It has gone on after this time."""
-BORROW_FROM_STREAM_S: Final = 10.0
 OUTDATED_S: Final = 1.0
-"""A call that has not tried to borrow for this time waits from the start."""
+"""A nested call that has not tried to borrow for this time waits from the start."""
 
 Allows = Callable[[Executor], bool]
 """Returns whether the other filters let a call use an executor, however busy it is."""
@@ -59,7 +59,10 @@ class _Use:
     waiter: Executor | None = None
     """The executor, if all of its calls wait: for nested calls, for a reader, or as async calls."""
     has_only_streams: bool = False
-    """Generators that are async or have threads do not report that they wait for their readers."""
+    """Generators that are async or have threads do not report that they wait for their readers.
+
+    They have no size. A generator with a size does report it, and keeps what it holds until then.
+    """
 
 
 _NO_USE: Final = _Use()
@@ -115,7 +118,7 @@ class Sizes:
         self.reservations: Final[dict[tuple[str, int], Reservation]] = {}
         """By kind and priority, the oldest first."""
         self.due_at = math.inf
-        """When a call may borrow."""
+        """When a nested call may borrow."""
         self._table = table
         self._sessions = sessions
         self._expected_s = expected_s
@@ -124,7 +127,7 @@ class Sizes:
         """By node. Some may have ended."""
         self._passed_at: dict[Call, float] = {}
         self._borrowers: dict[tuple[Call, str], tuple[float, float]] = {}
-        """When a call has first and last found that it can borrow on a node."""
+        """When a nested call has first and last found that it can borrow on a node."""
 
     # --- what is held ---
 
@@ -184,7 +187,9 @@ class Sizes:
         if _is_working(executor):
             return _Use(1)
         calls = self._calls_at(executor.address)
-        has_only_streams = bool(calls) and all(call.header.fields.stream for call in calls)
+        has_only_streams = bool(calls) and all(
+            e.header.fields.stream and e.header.size is None for e in calls
+        )
         return _Use(1, waiter=executor, has_only_streams=has_only_streams)
 
     def _need_of(self, call: Call, executor: Executor) -> tuple[int, int]:
@@ -248,7 +253,8 @@ class Sizes:
             and self._may_join(call, executor, lent)
             and lent.fits(*need, executor)
         ):
-            return self._must_borrow(call, executor.kind, allows) and self._has_waited(call, executor.ip)
+            must_borrow = self._must_borrow(call, executor.kind, allows)
+            return must_borrow and (not call.header.depth or self._has_waited(call, executor.ip))
         if self._borrowers and executor.address not in lent.uses:
             self._borrowers.pop((call, executor.ip), None)
         return False
@@ -292,7 +298,7 @@ class Sizes:
         first, last = self._borrowers.get((call, ip), (now, now))
         first = now if now - last > OUTDATED_S else first
         self._borrowers[call, ip] = first, now
-        due_at = first + (BORROW_AFTER_S if call.header.depth else BORROW_FROM_STREAM_S)
+        due_at = first + BORROW_AFTER_S
         if now < due_at:
             self.due_at = min(self.due_at, due_at)
         return now >= due_at

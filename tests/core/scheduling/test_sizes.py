@@ -9,7 +9,6 @@ from ray_sched.cluster.messages import SupplyOfKind
 from ray_sched.config import KindConfig
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.executors.executor_table import NO_EXECUTOR_S, Growth
-from ray_sched.core.scheduling.sizes import BORROW_FROM_STREAM_S
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress import call_reports
 from ray_sched.policy import Prefer
@@ -24,6 +23,9 @@ from tests.world.working import WorkingGroup
 pytestmark = pytest.mark.heavy
 
 GB = 10**9
+WAITS = {"open": 0, "least_depth": 1}
+"""The load of a function that waits for a nested call, or of a generator that has only just blocked."""
+STALLED = {**WAITS, "takes_any": True}
 
 
 def why(group, id):
@@ -305,35 +307,64 @@ def test_nested_calls_do_not_deadlock(outer, inner, executors):
 def test_a_nested_call_does_not_borrow_if_it_will_fit_elsewhere():
     group = Nodes(2)
     [outer], [other] = group.call(memory=10 * GB), group.call(memory=10 * GB)
-    waits = {"open": 0, "least_depth": 1}
-    group.report(group.tid(outer), **waits)
+    group.report(group.tid(outer), **WAITS)
     group.call("g", "inner", memory=10 * GB, depth=1)
     group.now += 0.5
-    assert group.report(group.tid(outer), **waits) == []
+    assert group.report(group.tid(outer), **WAITS) == []
     assert group.tids(group.finish(other)) == [group.tid(other)]
 
 
-def test_a_generator_lends_to_the_calls_that_its_reader_may_wait_for():
-    group = Group(2)
-    [stream] = group.call(num_cpus=2, stream=True)
-    blocked = {"open": 0, "least_depth": 1, "takes_any": True}
-    group.report(group.tid(stream), **blocked)
-    began, runs = group.now, group.call("g")
-    while not runs and group.now < began + 60:
-        group.now += 0.5
-        runs = group.report(group.tid(stream), **blocked)
-    assert group.now - began == BORROW_FROM_STREAM_S
+@pytest.mark.parametrize(
+    ("streams", "held", "needed"),
+    [
+        (1, {}, {"num_cpus": 3}),
+        (2, {}, {"num_cpus": 2}),
+        (3, {}, {"num_cpus": 1}),
+        (3, {}, {"memory": GB}),
+        (1, {"num_cpus": 3}, {}),
+        (1, {"num_cpus": 2}, {"num_cpus": 2, "stream": True}),
+        (1, {"memory": 10 * GB}, {"memory": 10 * GB, "stream": True}),
+        (2, {"memory": 7 * GB}, {"memory": 10 * GB}),
+    ],
+)
+def test_stalled_generators_lend_at_once_to_one_call_after_the_other(streams, held, needed):
+    group = Group(3)
+    tids = group.tids([run for _ in range(streams) for run in group.call(stream=True, **held)])
+    for _ in range(3):
+        for tid in tids:
+            group.report(tid, **STALLED)
+        [run] = group.call("g", **needed)
+        group.nodes[group.tid(run)].succeed(run)
+        group.report(group.tid(run), **(STALLED if group.tid(run) in tids else {}))
 
 
-def test_an_async_stream_lends_too():
+@pytest.mark.parametrize("load", [{"open": 0}, WAITS], ids=["async", "just blocked"])
+def test_a_stream_without_a_size_lends_before_it_stalls(load):
     group = Group(2)
     [stream] = group.call(stream=True)
-    group.report(group.tid(stream), open=0)
-    began, runs = group.now, group.call("g", num_cpus=2)
-    while not runs and group.now < began + 60:
+    assert group.call("g", "large", num_cpus=2) == []
+    assert ids(group.report(group.tid(stream), **load)) == ["large"]
+
+
+@pytest.mark.parametrize("size", [{"num_cpus": 2}, {"memory": 10 * GB}])
+def test_a_generator_keeps_its_size_until_it_stalls(size):
+    group = Group(3)
+    [stream] = group.call(stream=True, **size)
+    group.call("g", "next", **size)
+    for _ in range(60):
         group.now += 0.5
-        runs = group.report(group.tid(stream), open=0)
-    assert group.now - began == BORROW_FROM_STREAM_S
+        assert group.report(group.tid(stream), **WAITS) == []
+    assert ids(group.report(group.tid(stream), **STALLED)) == ["next"]
+
+
+def test_memory_is_lent_once_and_not_after_the_generator_resumes():
+    group = Group(3)
+    [stream] = group.call(stream=True, memory=10 * GB)
+    group.report(group.tid(stream), **STALLED)
+    [borrower] = group.submit(header("g", memory=10 * GB), *"ab")
+    assert group.report(group.tid(stream)) == [] and group.call("h", "c", memory=GB) == []
+    assert "b" not in ids(group.finish(borrower))
+    assert "b" in ids(group.finish(stream))
 
 
 # --- calls that fit no node ---
