@@ -232,7 +232,7 @@ class AsyncCalls:
                 return future.result()
             finally:
                 self._awaited_futures.remove(future)
-                del self.awaited[threading.get_ident()]
+                del self.awaited[threading.get_ident()], future  # its error refers to this frame
 
     def stop(self, call: AsyncCall, failed: Failed) -> None:
         """Cancel a call's task if it has one, and end the call. With a lock or a limit, the end waits."""
@@ -368,6 +368,7 @@ class AsyncCalls:
         finally:
             self.ended_at = now = time.monotonic()
             if type(result) is Failed:
+                result.release()
                 self._load.failed(call.requests[0].number, now)
             else:
                 self._load.ran(call.function, max((now - call.began) / call.at_once, SHORTEST_RUN_S), now)

@@ -191,4 +191,5 @@ class BlockRunner:
         if result is not STARTED:
             parts.endings.end(request, result, run_s, run_s)
         if type(result) is Failed:
+            result.release()
             self._runner.count_failure(request, time.monotonic())

@@ -69,7 +69,8 @@ def _log(request: RunRequest, error: BaseException) -> None:
     nesting.work_for_no_function()  # what handlers print or call does not belong to a job
     id = request.id.partition("/")[0] if request.header.is_step else request.id
     facts = {"job_id": id, "job_function": title(request.function), "job_attempts": request.attempt}
-    if error is not request.logged_error:
+    logged, request.logged_error = request.logged_error, None  # its frames refer to the request
+    if error is not logged:
         with suppress(BaseException):  # handlers are the user's code
             logger_of_jobs().error(
                 "Job %s of %s failed", id, facts["job_function"], exc_info=error, extra=facts

@@ -104,6 +104,7 @@ class FunctionRunner:
             self._parts.missing_keys.wait(request, result.error.keys)
             return False
         is_done = self._parts.endings.end(request, result, run_s, call_s)
+        result.release()
         self.count_failure(request, now)
         return is_done
 
@@ -168,7 +169,7 @@ class FunctionRunner:
         except CannotShareError:
             raise
         except BaseException as error:
-            return [Failed(error)] * len(requests)
+            return [Failed(error) for _ in requests]
         if running.is_abandoned:
             return []
         for request in requests:

@@ -11,6 +11,7 @@ import sys
 import traceback
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -48,6 +49,14 @@ class Failed:
         self.error = error
         self.traceback = error.__traceback__
         """The original traceback. The calls of a batch may share an error, and raising it adds frames."""
+
+    def release(self) -> None:
+        """Drop the error after the run's end.
+
+        Its frames refer to those of their callers, which have this object. Until the next cyclic collection,
+        that would keep all local variables of the function.
+        """
+        del self.error, self.traceback
 
 
 Arguments = tuple[list[Any], Sequence[str]]
@@ -122,22 +131,19 @@ def call_batch(
             batches[len(row)][position] = row
         except TypeError as error:
             results[position] = Failed(BadArgumentsError(str(error)) if are_checked[position] else error)
+    call_with = served.call_batch if served else partial(_of_dag, function, library)
     for rows in batches.values():
         try:
-            given = (
-                served.call_batch([*rows.values()])
-                if served
-                else _of_dag(function, library, [*rows.values()])
-            )
+            given = [
+                Failed(each) if isinstance(each, BaseException) else each
+                for each in call_with([*rows.values()])
+            ]
         except BaseException as error:
             end_if_child(error)
-            given = [error] * len(rows)
+            given = [Failed(error) for _ in rows]
         end_if_child()
         for position, result in zip(rows, given, strict=True):
-            if isinstance(result, BaseException):
-                results[position] = Failed(result)
-            else:
-                results[position] = WholeTuple(result) if served and type(result) is tuple else result
+            results[position] = WholeTuple(result) if served and type(result) is tuple else result
     return results
 
 
