@@ -156,10 +156,8 @@ class ModuleVariables:
         """Whether the epoch never ends, because a `setup` may have assigned variables."""
         self.unsent = UnsentObjects()
         self._epoch = _Epoch()
-        self._seen: set[Place] = set()
-        """The variables whose original values were searched for caches and unsent objects."""
         self._inner_caches: set[Any] = set()
-        """The cached functions in these values."""
+        """The cached functions within the objects that imports have made."""
         self._imported: dict[Place, Any] = {}
         """The original values of the variables that were set."""
         self._names: dict[Place, set[str]] = {}
@@ -372,7 +370,7 @@ class ModuleVariables:
                 if all(each.is_imported for each in present):
                     if not _is_equal(originals := self._originals(unit), unpickling.load(unit.sent)):
                         return False
-                    objects = _objects_in(originals)
+                    objects = self._search(originals)
                 elif not all(known) or len(objects) > 1:
                     return False
             if not taken.keys().isdisjoint(objects):
@@ -421,11 +419,10 @@ class ModuleVariables:
             for owner in {place._replace(name=""), Place(place.module, "", "")} - self._names.keys():
                 with suppress(AttributeError):  # the file lacks it, and the checksums report that
                     self._names[owner] = {*vars(_owner(owner))}
-            if place.name and place not in self._seen:
-                self._seen.add(place)
-                self._note_original(place, unit.sent)
         if unit.sent[:1] in (marks.MEMBERS, marks.DEFINED, marks.NOT_SENT):
             self._check(first, unit.sent)
+            if unit.sent[:1] != marks.MEMBERS and not marks.is_too_large(unit.sent):
+                self._add_unsent(first)
         else:
             for names, each in zip(unit.names, self._values_of(unit, taken), strict=True):
                 for name in filter(lambda name: name not in epoch.stamps, names):
@@ -433,13 +430,17 @@ class ModuleVariables:
                     epoch.values[name] = each
         epoch.stamps.update({name: variables.stamps[name] for name in every})
 
-    def _note_original(self, place: Place, sent: bytes) -> None:
-        """Find what the end of an epoch has to reset within a variable's original value."""
+    def _add_unsent(self, place: Place) -> None:
         with suppress(AttributeError):  # the file lacks it
-            if not is_code(value := _get(place)) and not marks.is_too_large(sent):
-                self._inner_caches.update(each for each in objects_in(value) if type(each) is CACHED)
-                if sent[:1] in (marks.DEFINED, marks.NOT_SENT):
-                    self.unsent.add(value)
+            if not is_code(value := _get(place)):
+                self.unsent.add(value)
+                self._search(value)
+
+    def _search(self, imported: Any) -> dict[int, object]:
+        """Note the caches in a value of an import, and return its mutable objects."""
+        objects = objects_in(imported)
+        self._inner_caches.update(each for each in objects if type(each) is CACHED)
+        return {id(each): each for each in objects if marks.has_identity(each)}
 
     def _values_of(self, unit: _Unit, taken: Mapping[int, object]) -> list[_Set]:
         """Return the values for a unit's variables. They have none of the objects that are `taken`."""
@@ -448,7 +449,7 @@ class ModuleVariables:
         loaded, originals = unpickling.load(unit.sent), self._originals(unit)
         is_alone = len(originals) == 1
         if _is_equal(originals[0] if is_alone else originals, loaded):
-            imported = [_Set(each, is_imported=True, objects=_objects_in(each)) for each in originals]
+            imported = [_Set(each, is_imported=True, objects=self._search(each)) for each in originals]
             # The program may have replaced an object by an equal one, in only one of its places.
             if all(taken.keys().isdisjoint(each.objects) for each in imported):
                 return imported
@@ -548,10 +549,6 @@ def _state_of(value: Any) -> Any:
     if issubclass(type(value), type):
         return {name: member for name, member in members_of(value).items() if _is_data(value, name, member)}
     return parts_of(value) if type(value) is FunctionType else value
-
-
-def _objects_in(value: Any) -> dict[int, object]:
-    return {id(each): each for each in objects_in(value) if marks.has_identity(each)}
 
 
 def _is_equal(present: Any, sent: Any) -> bool:
