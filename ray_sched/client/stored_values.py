@@ -10,7 +10,7 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.session import OfProcess, Session
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
-from ray_sched.code.definitions import in_stored_values, in_value
+from ray_sched.code.definitions import in_value, note_stored
 from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import InvalidArgumentError, KeyMissingError, OtherPythonError
@@ -113,10 +113,7 @@ class StoredValues(Session):
         check_name("a store key", key)
         with using(met_code, code := list[Any]()):
             put_pieces(self._kvs, key, _pickled(value, f"the value for the store key {key!r}"))
-        if reached := in_value(code):
-            in_stored_values[key] = reached
-        else:
-            in_stored_values.pop(key, None)
+        note_stored(key, code)
 
     def delete(self, key: str) -> None:
         """Delete a value, counter, set or dictionary. With an external Anna, only values from `put`.

@@ -248,6 +248,14 @@ in_stored_values: Final = BoundedDict[str, ReachedCode](MAX_STORED_VALUES)
 """By store key: `in_value` for what this program has stored there."""
 
 
+def note_stored(key: str, code: Iterable[Any]) -> None:
+    """Remember the code in a stored value. An executor does not: it must be able to free its versions."""
+    if unpickling.program_modules is None and (reached := in_value(code)):
+        in_stored_values[key] = reached
+    else:
+        in_stored_values.pop(key, None)
+
+
 def in_value(code: Iterable[Any]) -> ReachedCode:
     """Return the definitions whose current version a call needs if a value in its input has this code.
 
