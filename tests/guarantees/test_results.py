@@ -171,12 +171,9 @@ def runs_pipelines(client: Client, folder: Path) -> None:
     with only_on("", client, folder):  # all executors have started
         pass
 
-    of_chains = []
-    for _ in range(3):  # a call waits only briefly for its data, so a stalled machine loses some
-        with traffic() as chains:
-            sums = [submit(total, submit(clean, submit(load, index))) for index in range(8)]
-            assert [each.result() for each in sums] == [index + 1 for index in range(8)]
-        of_chains.append(chains)
+    with traffic() as chains:
+        sums = [submit(total, submit(clean, submit(load, index))) for index in range(8)]
+        assert [each.result() for each in sums] == [index + 1 for index in range(8)]
     with traffic() as tree:
         level = [submit(load, index) for index in range(8)]
         while len(level) > 1:
@@ -185,10 +182,9 @@ def runs_pipelines(client: Client, folder: Path) -> None:
     with traffic() as mapped:
         assert [*client.map(total, [submit(load, index) for index in range(8)])] == [*range(8)]
 
-    for counts in (*of_chains, tree, mapped):
+    for counts in (chains, tree, mapped):
         assert counts[LAPTOP] < 2 * MB and counts[HEAD] < 2 * MB, counts
-    # An idle machine may take the last call from a slow one.
-    assert min(each[ONE] for each in of_chains) < SIZE + 2 * MB, of_chains
+    assert chains[ONE] < SIZE + 2 * MB, chains  # an idle machine may take the last call from a slow one
 
 
 def test_pipelines_send_no_results_to_the_program_or_the_head(cluster: Cluster) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -129,5 +128,4 @@ def test_random_programs_give_the_results_of_a_forked_pool(program: Program) -> 
         with program.start("-B", "main.py", str(seed), str(steps)) as process:
             shown, details = process.communicate()
         print(shown, end="")
-        warned = r"\d" if seeds else "0"  # async calls may overlap by chance
-        assert re.fullmatch(rf"\d+ right, 0 wrong, {warned} warned, 0 failed\n", shown), details
+        assert shown == f"{steps} right, 0 wrong, 0 warned, 0 failed\n", details
