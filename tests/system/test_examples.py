@@ -132,7 +132,7 @@ def test_the_files_of_the_architecture_page_exist() -> None:
 
 
 def test_the_architecture_page_names_every_folder() -> None:
-    rows = (ROOT / "docs/architecture.md").read_text().partition("## Folders")[2]
+    rows = (ROOT / "docs/architecture.md").read_text().partition("## Folders")[2].partition("\n## ")[0]
     folders = {init.parent.name for init in ROOT.glob("ray_sched/*/__init__.py")}
     assert set(re.findall(r"`(\w+)`", rows)) == folders
 
