@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from contextvars import ContextVar
 from operator import attrgetter
@@ -244,16 +245,26 @@ def captured_with(function: Any, code: ReachedCode) -> Captured:
 
 # --- futures, shared values and stored values ---
 
-in_stored_values: Final = BoundedDict[str, ReachedCode](MAX_STORED_VALUES)
-"""By store key: `in_value` for what this program has stored there."""
+_by_store_key: Final = OrderedDict[str, ReachedCode]()
+"""`in_value` for what this program has stored."""
+_of_earlier_keys: ReachedCode = frozenset()
+"""The union of the entries that had no room. Any other key may be one of theirs."""
 
 
 def note_stored(key: str, code: Iterable[Any]) -> None:
     """Remember the code in a stored value. An executor does not: it must be able to free its versions."""
+    global _of_earlier_keys
     if unpickling.program_modules is None and (reached := in_value(code)):
-        in_stored_values[key] = reached
+        _by_store_key[key] = reached
     else:
-        in_stored_values.pop(key, None)
+        _by_store_key.pop(key, None)
+    if len(_by_store_key) > MAX_STORED_VALUES:
+        _of_earlier_keys |= _by_store_key.popitem(last=False)[1]
+
+
+def in_stored_value(key: str) -> ReachedCode:
+    """Return the code that this program may have stored under a key."""
+    return _by_store_key.get(key, _of_earlier_keys)
 
 
 def in_value(code: Iterable[Any]) -> ReachedCode:

@@ -160,8 +160,10 @@ def _add_arguments(
         try:
             if isinstance(argument, (Future, Shared)):
                 note_code(argument.code)
-            elif type(argument) is CloudburstReference and argument.key in definitions.in_stored_values:
-                note_code(definitions.in_stored_values[argument.key])
+            elif type(argument) is CloudburstReference and (
+                code := definitions.in_stored_value(argument.key)
+            ):
+                note_code(code)
             obj = argument.reference() if isinstance(argument, Future) else argument
             if type(obj) is Shared:
                 obj = CloudburstReference(obj.key)

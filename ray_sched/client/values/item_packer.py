@@ -69,7 +69,7 @@ class _Pickler(ItemPickler):
         """The program's code that the pickles have met. That of a common value is met only once."""
 
     def reduce_object(self, obj: Any) -> Any:
-        is_stored = type(obj) is CloudburstReference and obj.key in definitions.in_stored_values
+        is_stored = type(obj) is CloudburstReference and definitions.in_stored_value(obj.key)
         if is_stored or type(obj) is Shared:
             raise ValueError("the call may need the definitions of a shared or stored value")
         return super().reduce_object(obj)
