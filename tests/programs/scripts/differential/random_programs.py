@@ -8,6 +8,7 @@ import asyncio
 import importlib
 import logging.handlers
 import multiprocessing
+import os
 import random
 import sys
 import time
@@ -43,6 +44,24 @@ def @once(key, function):
         function()
         @done.add(key)
 """
+ONLY_IN_MODULE = """
+import threading
+class shop_Locked:
+    def __init__(self): self.lock, self.table = threading.Lock(), None
+    def get(self):
+        with self.lock:
+            self.table = self.table or [shop_scale, shop_options['offset']]
+            return self.table
+shop_locked, shop_plugins = shop_Locked(), []
+"""
+"""An object that cannot be sent, and a list that imports change."""
+PLUGIN = """
+import shop
+shop.shop_plugins.append({0})
+shop.shop_scale = 7
+def act(v): return shop.shop_scale, shop.shop_plugins[:], shop.shop_act{0}(v)
+"""
+PICKER = "def shop_pick{0}(): return shop_act{0}"
 DECLARED = "import ray_sched\n@ray_sched.function\ndef shop_task{0}(v, after=None): return shop_act{0}(v)"
 HOLDERS = [
     ("@holder# = [$gamma]", "@holder#[0]"),
@@ -96,6 +115,9 @@ class Side:
                 "@registry.get(@Kind0.title) is @Kind0",
             )
         ]
+        if prefix == "shop_":
+            self.parts.append(ONLY_IN_MODULE)
+            self.uses += "shop_locked.get()", "shop_plugins[:]"
         self.parts += map(self.action, range(ACTIONS))
 
     def add_holder(self, number):
@@ -140,9 +162,13 @@ class Side:
 
 module = Side("shop_")
 script = Side("own_")
-module.parts += map(DECLARED.format, range(ACTIONS))
+module.parts += [each.format(number) for each in (DECLARED, PICKER) for number in range(ACTIONS)]
 Path("shop.py").write_text("\n".join(module.parts))
 shop = importlib.import_module("shop")
+plugins = []
+for number in range(ACTIONS):
+    Path(f"plugin{number}.py").write_text(PLUGIN.format(number))
+    plugins.append(importlib.import_module(f"plugin{number}"))
 exec("\n".join(script.parts))
 client = ray_sched.connect(timeout_s=120)
 
@@ -247,8 +273,15 @@ held, remotes = [], {}
 
 
 def any_of(name):
+    if name == "act" and chance.random() < 0.1:
+        return chance.choice(plugins).act
     side, variables = any_side()
     return variables[f"{side.prefix}{name}{chance.randrange(ACTIONS)}"]
+
+
+def stored(obj):
+    client.put(key := f"{os.getpid()}-{len(held)}", obj)
+    return ray_sched.CloudburstReference(key)
 
 
 def any_value():
@@ -258,15 +291,18 @@ def any_value():
     if chance.random() < 0.6:
         return obj, obj
     if not held or chance.random() < 0.5:
-        cls = any_of("Actor")
+        cls, pick = any_of("Actor"), vars(shop)[f"shop_pick{chance.randrange(ACTIONS)}"]
         ways = [
             lambda: (obj, client.submit(same, obj)),
             lambda: (cls(), client.submit(cls)),
+            lambda: (pick(), client.submit(pick)),
+            lambda: (obj, stored(obj)),
             lambda: (obj, client.share(obj, copy=chance.random() < 0.5)),
         ]
         held.append(chance.choice(ways)())
     obj, stand_in = chance.choice(held[-4:])
-    return obj, chance.choice([stand_in, [stand_in]])
+    is_reference = isinstance(stand_in, ray_sched.CloudburstReference)  # in a list, it is not resolved
+    return obj, stand_in if is_reference else chance.choice([stand_in, [stand_in]])
 
 
 def run_forked():
