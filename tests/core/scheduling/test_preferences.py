@@ -215,6 +215,7 @@ class Models(Nodes):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.heavy
 def test_few_calls_of_a_shuffled_backlog_load_a_model(seed):
     group = Models()
     for number, model in enumerate(random.Random(seed).sample([*range(24)] * 40, 960)):

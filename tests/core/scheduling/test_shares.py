@@ -24,6 +24,7 @@ def share_of(group, function, seconds, run_s):
 @pytest.mark.parametrize("clients", ["ab", "aa"])
 @pytest.mark.parametrize("slow", ["function", "chain", "batches"])
 @pytest.mark.parametrize("is_known", [True, False])
+@pytest.mark.heavy
 def test_short_calls_get_half_of_the_time_beside_long_ones(clients, slow, is_known):
     group = Nodes(2)
     if is_known:

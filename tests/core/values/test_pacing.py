@@ -181,6 +181,7 @@ def test_a_slow_step_holds_at_most_a_quarter_of_the_parts_and_takes_no_longer(
 @pytest.mark.parametrize("gap_s", [0.001, 0.011, 0.2])
 @pytest.mark.parametrize("functions", [["load"], ["load", "clean"]], ids=" ".join)
 @pytest.mark.parametrize("options", [{}, {"limit": "disk"}], ids=str)
+@pytest.mark.heavy
 def test_a_fold_holds_few_parts_while_its_program_still_makes_the_calls(
     executors: int, gap_s: float, functions: list[str], options: dict[str, Any]
 ) -> None:
