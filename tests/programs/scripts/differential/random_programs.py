@@ -341,6 +341,8 @@ def step():
     way = chance.choice(
         ["map", "map", "submit", "function", "threads", "async", "nested", "captured", "declared"]
     )
+    if way in ("nested", "captured"):  # the caller may have filled that object; the results must be right
+        warnings.filterwarnings("ignore", "the program's value of shop:shop_locked cannot be pickled")
     functions, v = [use, use, with_own(any_of("act")), any_of("act"), with_cell(any_of("act"))], 5
     function = chance.choice(functions)
     if way == "declared":
