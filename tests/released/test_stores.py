@@ -125,6 +125,8 @@ def test_functions(old: Opened) -> None:
         results["generator"] = [1]
     if old.minor >= 3:
         results["declared"] = 101
+    if old.minor >= 8:
+        results |= {"reducers": 20, "nonlocal": 4, "common object": True}
     assert {name: old.client.function(name)().result(WAIT_S) for name in results} == results
     if old.minor == 2:
         assert ray_sched.RemoteFunction(old.client, old.client.get("template"))([7], 6).result(WAIT_S) == 42
@@ -234,6 +236,9 @@ def test_delays_schedules_limits_and_pauses(old: Opened) -> None:
     client = old.since(3)
     assert client.run_now(old.ids["delayed"]).result(WAIT_S) == (True, True, 105, 101)
     schedules = {each.name: (each.cron, each.timezone) for each in client.schedules()}
+    if old.minor >= 8:
+        assert schedules.pop("shop.tasks.clean_up") == ("0 4 29 2 *", "UTC")
+        assert client.run_now(schedule="shop.tasks.clean_up").result(WAIT_S) == "2"
     assert schedules == {"script": ("0 0 29 2 *", "UTC"), "app": ("30 2 29 2 *", "Europe/Berlin")}
     assert client.run_now(schedule="script").result(WAIT_S) == (True, True, 106, 101)
     assert client.run_now(schedule="app").result(WAIT_S) == EDITION

@@ -1,8 +1,8 @@
 """Writes `stores/VERSION.tar.xz` for `test_stores.py`, with the release that is installed.
 
-Use Python 3.11, and an environment whose path may be published, because a store has such paths:
+Use Python 3.11, with paths that may be published. A store has those of Python and of the environment:
 
-    python3.11 -m venv /tmp/app/venv && /tmp/app/venv/bin/pip install ".[django]" numpy
+    /usr/bin/python3.11 -m venv /tmp/app/venv && /tmp/app/venv/bin/pip install ".[django]" numpy
     /tmp/app/venv/bin/python tests/released/write_store.py
 """
 

@@ -6,6 +6,7 @@ import enum
 import functools
 import os
 import sys
+import typing
 from pathlib import Path
 
 import helpers
@@ -37,6 +38,20 @@ class Point:
         return self.x + OFFSET
 
 
+class Level(int, enum.Enum):
+    def __new__(cls, value, number):
+        member = int.__new__(cls, number)
+        member._value_ = value
+        return member
+
+    LOW = 1, 10
+
+
+class Pair(typing.NamedTuple):
+    level: Level
+    count: int
+
+
 class OutOfStockError(Exception):
     pass
 
@@ -52,6 +67,16 @@ def with_classes(point):
 
 def scaled_by(factor):
     return lambda x: factor * x
+
+
+def closures_with_one_variable():
+    total = 0
+
+    def add(x):
+        nonlocal total
+        total += x
+
+    return add, lambda: total
 
 
 def load_weights():
@@ -138,6 +163,12 @@ def store_functions():
     if MINOR >= 3:
         declared = ray_sched.function(lambda x: x + OFFSET, around=contextlib.nullcontext).options(retries=1)
         functions["declared"] = lambda: declared(1).result()
+    if MINOR >= 8:
+        add, get = closures_with_one_variable()
+        helpers.PRICES = helpers.CATALOG["prices"] = [helpers.Price(7)]
+        functions["reducers"] = lambda: Pair(Level.LOW, 2).level * 2
+        functions["nonlocal"] = lambda: add(4) or get()
+        functions["common object"] = helpers.has_one_list
     for name, function in functions.items():
         client.function(function, name=name)
     client.put("objects", (careful, dag, hits))

@@ -5,6 +5,8 @@ import dataclasses
 import ray_sched
 
 RATE = 1
+PRICES = []
+CATALOG = {}
 
 
 @dataclasses.dataclass
@@ -14,6 +16,10 @@ class Price:
 
 def taxed(price):
     return price.cents * RATE
+
+
+def has_one_list():
+    return CATALOG["prices"] is PRICES and PRICES[0].cents == 7
 
 
 if hasattr(ray_sched, "function"):

@@ -12,6 +12,13 @@ def edition():
     return resources.files("shop").joinpath("edition.txt").read_text(), os.environ["EDITION"]
 
 
+if hasattr(ray_sched, "Periodic"):
+
+    @ray_sched.function(schedule="0 4 29 2 *")
+    def clean_up():
+        return os.environ["EDITION"]
+
+
 @task
 def receipt(order, *, note):
     return f"{note} {order}"
