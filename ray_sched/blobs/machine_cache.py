@@ -133,7 +133,7 @@ class MachineCache:
             paths = [file.path for file in os.scandir(self._folder)]
             may_exist = any(each.startswith(beginning) for each in paths)
             path = beginning + quote(ending(), safe="") if may_exist else beginning
-            if not os.path.exists(path) and not shared_files.take_offer(name, path):
+            if not os.path.exists(path):
                 spare = tuple(filter(None, [self.path_of(CONSTANTS + each) for each in unused]))
                 reuses = [each for each in paths if each.startswith(spare)]
                 with shared_files.new_file(path, reuses=reuses) as (file, _):

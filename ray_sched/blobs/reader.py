@@ -46,7 +46,7 @@ class Kind(enum.Enum):
     """The result of a call, or an item of a stream."""
     ARGUMENT = enum.auto()
     VARIABLE = enum.auto()
-    """A large variable of a function. The store has its raw bytes, without a `shared_files` header."""
+    """A large variable of a function. The store has its raw bytes, which are the last part of its file."""
     STORED = enum.auto()
     """One version of a store key's value. Its file has the `stored_parts`, and the version as its note."""
 
@@ -172,7 +172,8 @@ class Reader:
             copy.on_written(file, at + len(chunk), size)
 
         ref = self._located(ref)
-        sources = deque(Source(origin, ref.name) for origin in ref.origins)
+        near = self._here(ref) if ref.path else None
+        sources = deque(Source(origin, ref.name) for origin in ref.origins if near is None)
         own = self._offer(copy) if sources else None
         while sources:
             source = sources.popleft()
@@ -186,7 +187,7 @@ class Reader:
                     sources.extendleft(reversed([*redirect.sources, source]))
             own = None  # in two trees, readers could wait for each other
             copy.on_restart()
-        content = _stored(ref, store)
+        content = near or _stored(ref, store)
         shared_files.write_parts(file, content.parts, content.note)
 
     def _in_memory(self, ref: Ref, store: Store) -> Content:

@@ -48,7 +48,6 @@ LARGE_BYTES: Final = arrays.LARGE_BYTES
 ALIGNMENT: Final = 64
 COPIED_BYTES: Final = 1 << 20
 SPARE: Final = ".spare"
-OFFER: Final = ".offer"
 SPARE_BYTES: Final = 1 << 29
 """How large all spare files together may be."""
 SPARE_S: Final = 30.0
@@ -329,9 +328,9 @@ def files_in(path: str | Path | None) -> list[os.DirEntry[str]]:
         return []
 
 
-def _spare_files(*suffixes: str) -> list[os.DirEntry[str]]:
-    """Return the spare files, and files with these suffixes. Files mapped by this process come first."""
-    found = [file for file in files_in(folder()) if file.name.endswith((SPARE, *suffixes))]
+def _spare_files() -> list[os.DirEntry[str]]:
+    """Return the spare files. Those mapped by this process come first."""
+    found = [file for file in files_in(folder()) if file.name.endswith(SPARE)]
     return sorted(found, key=lambda file: (file.inode() not in _writable, file.name))
 
 
@@ -450,28 +449,6 @@ def is_read(path: str) -> bool:
     return False
 
 
-def offer(key: str, content: bytes) -> None:
-    """Write bytes to a file that another local process can claim with `take_offer(key)`.
-
-    An unclaimed file expires like a spare file.
-    """
-    with (
-        contextlib.suppress(OSError),
-        new_file(_path(f"{new_name()}-{key}{OFFER}")) as (file, _),
-    ):
-        write_parts(file, [memoryview(content)])
-
-
-def take_offer(key: str, path: str) -> bool:
-    """Move an offered file to this path. Returns False if there is none."""
-    for file in files_in(folder()):
-        if file.name.endswith(f"-{key}{OFFER}"):
-            with contextlib.suppress(OSError):
-                os.rename(file.path, path)
-                return True
-    return False
-
-
 def digest(*pieces: bytes | memoryview) -> str:
     """Return the BLAKE3 hash of a large content. SHA-256 would take longer than sending the content."""
     # The threads end with the call. The pool of `blake3.AUTO` would stay, and not survive a fork.
@@ -527,7 +504,7 @@ def remove_spare() -> None:
     for removed in _writable.keys() - {file.inode() for file in files_in(folder())}:
         _writable.pop(removed, None)  # the mapping would keep its memory
     now, kept = time.time(), 0
-    for spare in _spare_files(OFFER):
+    for spare in _spare_files():
         with contextlib.suppress(FileNotFoundError):
             status = os.stat(spare.path)
             kept += status.st_size
@@ -542,7 +519,7 @@ def remove_own() -> None:
     mark, _ = _own_mark
     if not mark.startswith(f"{os.getpid()}-"):
         return
-    for spare in _spare_files(OFFER):
+    for spare in _spare_files():
         if spare.name.startswith(f"{mark}-"):
             _free(spare.path)
             Path(spare.path).unlink(missing_ok=True)  # this process still reads it

@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Final, cast
 
 from ray_sched.basics.sleeping import sleep
-from ray_sched.blobs import shared_files
 from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.renewal import Renewals
@@ -53,7 +52,7 @@ from ray_sched.errors import (
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
-from ray_sched.kvs.objects import payload_of
+from ray_sched.kvs.objects import payload_of, put_pieces
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import title
@@ -243,20 +242,15 @@ class Session:
             self.register_message(cb.Function(name=piece.name, body=piece.content, expires=True))
         else:  # without a message, which would copy it
             known = self.router.renewals.number, piece.name
-            # Meanwhile, so that executors on this machine need not read it from the store.
-            offer = threading.Thread(
-                target=shared_files.offer if self._connection.is_near else None, args=piece
-            )
-            offer.start()
             self._upload(piece.name, piece.content, expires=True)
-            offer.join()
             self.router.renewals.code.add(piece.name, piece.content)
             self._on_registered(known, time.monotonic())
 
     def _upload(self, name: str, body: bytes, *, expires: bool) -> None:
         """Write code straight to the store. While that is down, the member holds it."""
+        pieces = [memoryview(b""), memoryview(body)]  # a store's file has a pickle's start, and the rest
         try:
-            self._kvs.put_expiring(FUNCTIONS + name, body, EXPIRES_S if expires else 0)
+            put_pieces(self._kvs, FUNCTIONS + name, pieces, EXPIRES_S if expires else 0)
         except StoreDownError:
             raw = cb.Function(name=name, body=body, expires=expires).SerializeToString()
             if len(raw) >= self.peer.max_message_bytes:

@@ -92,6 +92,6 @@ def _read(name: str) -> memoryview:
     if home is None or home.open is None:
         raise FunctionNotFoundError("only executors can load a function with large variables")
     try:
-        return home.open(Ref(Kind.VARIABLE, name, key=FUNCTIONS + name)).parts[0]
+        return home.open(Ref(Kind.VARIABLE, name, key=FUNCTIONS + name)).parts[-1]
     except NowhereError:
         raise FunctionNotFoundError("a large variable of the function has expired") from None

@@ -21,7 +21,6 @@ PER_SECOND: Final = 10
 PRUNE_AT: Final = 10_000
 MAX_READ_AHEAD: Final = 100_000
 """How many keys with a timestamp ahead of our clock are remembered after a read."""
-HIGHEST: Final = 2**64 - 1
 
 
 def timestamp_of(unix_s: float) -> int:

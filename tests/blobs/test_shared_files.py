@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -98,13 +97,12 @@ def test_the_folder_is_made_again_if_somebody_removed_it(
         shared_files.folder.cache_clear()
 
 
-def test_offered_bytes_are_taken_once_and_need_no_copy() -> None:
-    digest = os.urandom(8).hex()
-    path = f"{shared_files.folder()}/{os.getpid()}-{digest}"
-    shared_files.offer(digest, b"content")
-    assert [shared_files.take_offer(each, path) for each in ("other", digest, digest)] == [False, True, False]
-    (part,) = shared_files.Content(path).parts
-    os.unlink(path)
+def test_the_file_of_a_variable_is_found_by_its_bytes() -> None:
+    with shared_files.new_file() as (file, name):
+        shared_files.write_parts(file, [memoryview(b""), memoryview(b"content")])
+    content = shared_files.content_of(name)
+    path, part = content.path, content.parts[-1]
+    shared_files.remove(name)
     assert part == b"content"
     assert [shared_files.only_part_of(each) for each in (part, part[1:], memoryview(b""))] == [path, "", ""]
 

@@ -151,6 +151,21 @@ def test_only_two_nodes_read_a_large_variable_from_the_store(
     assert len(reads) == 2
 
 
+@pytest.mark.parametrize("ip", [IP, NODES[0]])
+def test_a_large_variable_is_read_from_the_file_of_the_store(
+    group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ip: str
+) -> None:
+    content = os.urandom(8 * COUNT)
+    put_pieces(group.kvs, "key", [memoryview(b""), memoryview(content)])
+    assert group.kvs.get_bytes("key") == content
+    monkeypatch.setattr(group.kvs, "get_bytes", None)
+    monkeypatch.setattr(group.kvs, "is_near", lambda: ip == IP)
+    config = Config().replace(**{"executor.runtime_dir": str(tmp_path)})
+    base = Mock(config=config, ip=ip, tid=0, keys=None, kvs=group.kvs, load=ExecutorLoad())
+    with closing(MachineBlobs(base, print)) as blobs:
+        assert blobs.open(Ref(Kind.VARIABLE, "variable", key="key")).parts[-1] == content
+
+
 def test_a_cache_on_the_machine_of_the_store_keeps_no_removed_value(group: Group) -> None:
     node = group.node(NODES[0])
     for key in "removed", "key":

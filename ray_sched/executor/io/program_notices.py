@@ -70,8 +70,8 @@ class ProgramNotices:
         """
         self._send_warning(text)
         request, program = self._request(), self._programs and self._programs.current
-        is_older_client = program and not program.files.surroundings
-        if request is None or request.header.is_for_job or is_older_client:
+        is_of_handle = program and not program.files.surroundings
+        if request is None or request.header.is_for_job or is_of_handle:
             sys.stderr.write(f"Warning: {text}\n")
 
     def _send_warning(self, text: str) -> None:
