@@ -31,11 +31,10 @@ from ray_sched.code.large_variables import Piece
 from ray_sched.code.surroundings import SentEnvironment
 from ray_sched.core.catalog.registry import (
     EXPIRES_S,
+    FUNCTION_RECORDS,
     FUNCTIONS,
     GENERATED_MARK,
-    KINDS,
     LASTING_PROGRAM,
-    kinds_in,
 )
 from ray_sched.errors import (
     AccessDeniedError,
@@ -61,6 +60,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.answer_forms import stored_at
 from ray_sched.wire.codec import parse
+from ray_sched.wire.internal_pb2 import FunctionRecord
 
 RENEW_S: Final = 3600.0
 """Functions without a public name expire after a day, so a client in use registers them again every hour."""
@@ -281,7 +281,7 @@ class Session:
 
     def stored_kind(self, name: str) -> str | None:
         """Return the kind of executor with which a function was registered."""
-        return kinds_in(self._kvs.get_bytes(KINDS)).get(name)
+        return parse(FunctionRecord, self._kvs.get_bytes(FUNCTION_RECORDS + name) or b"").kind or None
 
     def register_dag(
         self,

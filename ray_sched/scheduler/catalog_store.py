@@ -11,7 +11,6 @@ Write a function or a DAG only within `CatalogVersions.changing`, so that other 
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -20,16 +19,9 @@ from typing import Final, TypeVar
 from ray_sched.client.options import OF_FUNCTIONS
 from ray_sched.client.uploads.forwarder import Forwarder
 from ray_sched.config import Config
-from ray_sched.core.catalog.function_settings import (
-    NO_SETTINGS,
-    SETTINGS,
-    FunctionSettings,
-    Traits,
-    from_stored,
-    to_stored,
-)
+from ray_sched.core.catalog.function_settings import Traits
 from ray_sched.core.catalog.members import catalog_name
-from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, KnownDag, kinds_in
+from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTION_RECORDS, FUNCTIONS, GENERATED_MARK, KnownDag
 from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
 from ray_sched.core.slices import in_slices
 from ray_sched.errors import (
@@ -45,7 +37,6 @@ from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_
 from ray_sched.kvs.objects import payload_of
 from ray_sched.signatures.signature import SIGNATURES, traits_in
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import shared_pb2
 from ray_sched.wire.apps_pb2 import DeployedFunction
 from ray_sched.wire.codec import parse
 from ray_sched.wire.internal_pb2 import DagRecord, FunctionRecord
@@ -55,7 +46,6 @@ log = logging.getLogger(__name__)
 Record = TypeVar("Record", DagRecord, FunctionRecord)
 
 FUNCTION_INDEX: Final = "funcs/index-allfuncs"
-FUNCTION_RECORDS: Final = "ray_sched/catalog/functions/"
 DAG_RECORDS: Final = "ray_sched/catalog/dags/"
 DRAINING: Final = "ray_sched/draining/"
 KEYS_AT_ONCE: Final = 500
@@ -73,7 +63,6 @@ class CatalogStore:
         self._max_replicas = config.constants.max_executors
         self._is_causal = config.kvs.consistency == "causal"
         self._name = catalog_name(config)
-        self._settings_lock = threading.Lock()
         self.changes = ChangeCounters(config.kvs_host)
         self._counts: dict[str, Count | None] = {}
         """How often each DAG had changed when it was looked at last."""
@@ -138,10 +127,6 @@ class CatalogStore:
 
     def erase_function(self, name: str) -> None:
         """Remove a function. Its name stays in the index, which can only grow."""
-        if name in self.kinds():
-            self.set_kind(name, "")
-        if name in self.settings():
-            self.set_settings(name, NO_SETTINGS)
         self._kvs.put_bytes(REMOVED + name, repr(time.time() if self.is_deployed(name) else 0).encode())
         for prefix in (FUNCTIONS, SIGNATURES, OF_FUNCTIONS, DEPLOYED, FUNCTION_RECORDS):
             self._kvs.remove(prefix + name)
@@ -168,34 +153,6 @@ class CatalogStore:
     def _read_all(self, prefix: str, names: Sequence[str]) -> Iterator[tuple[str, Lattice | None]]:
         for some in in_slices([prefix + name for name in names], KEYS_AT_ONCE):
             yield from ((key.removeprefix(prefix), each) for key, each in self._kvs.get_many(some).items())
-
-    def kinds(self) -> dict[str, str]:
-        """Return the kinds of executors with which functions were registered."""
-        try:
-            return kinds_in(self._kvs.get_bytes(KINDS))
-        except (BadMessageError, LatticeMismatchError) as error:
-            log.error("key=%s has no valid function kinds: register them again (%s)", KINDS, error)
-            return {}
-
-    def set_kind(self, function: str, kind: str) -> None:
-        with self._settings_lock:
-            entries = [f"{each} {name}" for name, each in (self.kinds() | {function: kind}).items() if each]
-            self._kvs.put_bytes(KINDS, shared_pb2.StringSet(keys=entries).SerializeToString())
-
-    def settings(self) -> dict[str, FunctionSettings]:
-        """Return the settings of the functions with batches or `setup`."""
-        try:
-            return from_stored(self._kvs.get_bytes(SETTINGS))
-        except (BadMessageError, LatticeMismatchError) as error:
-            log.error("key=%s has no valid function settings: register them again (%s)", SETTINGS, error)
-            return {}
-
-    def set_settings(self, function: str, settings: FunctionSettings) -> None:
-        with self._settings_lock:
-            entries = (self.settings() | {function: settings}).items()
-            self._kvs.put_bytes(
-                SETTINGS, to_stored({name: each for name, each in entries if each != NO_SETTINGS})
-            )
 
     def _next_version(self, key: str) -> int:
         """Return the next version of a causal value. A higher version replaces the stored one.

@@ -56,6 +56,7 @@ class CatalogSync:
         """Read all functions and DAGs, and those that drain. The versions must have been read once."""
         self._functions.load()
         self._read_changes()
+        self._functions.apply_settings()
         self._dags.follow_owners()
         self._dags.load_draining()
         self._catalog.is_loaded.set()
@@ -83,14 +84,14 @@ class CatalogSync:
         _await_catch_up(self._catalog.roster.members, Keys.of_group(self._config.security.curve))
 
     def learn_dags(self, names: Iterable[str]) -> None:
-        """Look up the DAGs that a peer has. Those of older schedulers have no versions."""
+        """Look up the DAGs that a peer has. Those of Cloudburst's schedulers have no versions."""
         if unknown := [name for name in names if name and not self._catalog.registry.has_dag(name)]:
             self._versions.mark_outdated(Item(DAG, name) for name in unknown)
             self.catch_up()
 
     def poll(self) -> None:
-        """Catch up, also with the changes that older schedulers make without versions."""
-        self._functions.read_settings()
+        """Catch up, also with the changes that Cloudburst's schedulers make without versions."""
+        self._functions.apply_settings()  # it may have failed to store a release
         changed = self._catalog.store.changed_dags(self._catalog.dags())
         self._versions.mark_outdated(Item(DAG, name) for name in changed)
         self.catch_up()

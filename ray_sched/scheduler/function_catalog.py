@@ -112,12 +112,11 @@ class FunctionCatalog:
         self._stored_deployed: dict[str, DeployedFunction] = {}
         self._switch_lock = threading.Lock()
         self._records: dict[str, FunctionRecord] = {}
-        """The records of the public functions. Those that older schedulers have registered have none."""
+        """The records of the public functions. Those from Cloudburst's schedulers have none."""
 
     def load(self) -> None:
-        """Read the functions from before a restart. Raises KvsError, TimedOutError."""
+        """Read the names from before a restart. `refresh` reads the records. Raises the store's errors."""
         self._add_indexed_functions()
-        self.read_settings()
 
     # --- register and remove ---
 
@@ -157,13 +156,9 @@ class FunctionCatalog:
         with self._catalog.versions.changing(Item(FUNCTION, name)):
             self._store.store_function(function, record, had_signature=earlier.is_native)
             self._set_function(name, record, traits)
-            # Clients and older schedulers read these lists.
-            if has_other_kind := function.kind != self._updates.kinds.get(name, ""):
-                self._store.set_kind(name, function.kind)
-            if has_other_settings := settings != self._updates.settings.get(name, NO_SETTINGS):
-                self._store.set_settings(name, settings)
-        if has_other_settings := has_other_kind or has_other_settings or bool(settings.replicas):
-            self.read_settings()
+        before = self._updates.kinds.get(name, ""), self._updates.settings.get(name, NO_SETTINGS)
+        if has_other_settings := (function.kind, settings) != before or bool(settings.replicas):
+            self.apply_settings()
         if settings.replicas:
             self.setups.add_owner(name, record.owner)
         if has_other_settings or traits != earlier:
@@ -217,7 +212,7 @@ class FunctionCatalog:
             )
         for name in {*names}.difference(stored, self.deployed):
             self._forget_function(name)
-        self.read_settings()
+        self.apply_settings()
         for name, record in records.items():
             if record.replicas:
                 self.setups.add_owner(name, record.owner)
@@ -250,35 +245,30 @@ class FunctionCatalog:
 
     # --- settings ---
 
-    def read_settings(self) -> None:
-        """Read the kinds and settings of all functions from the store.
-
-        The store's lists may have lost one of two concurrent changes. So records take precedence.
-        """
-        with self._settings_lock:  # so that an older answer does not replace a newer one
-            found, updates = (self._store.kinds(), self._store.settings()), self._updates
-            for name, record in self._records.copy().items():
-                found[0].pop(name, None)
-                found[1].pop(name, None)
-                if record.kind:
-                    found[0][name] = record.kind
-                if (settings := _settings_in(record)) != NO_SETTINGS:
-                    found[1][name] = settings
+    def apply_settings(self) -> None:
+        """Derive the kinds and settings of all functions from their records and releases."""
+        with self._settings_lock:  # so that an older state does not replace a newer one
+            records, updates = self._records.copy().items(), self._updates
+            chosen = {name: record.kind for name, record in records if record.kind}
+            settings = {
+                name: each for name, record in records if (each := _settings_in(record)) != NO_SETTINGS
+            }
             for name, (kind, function) in self.deployed.items():
-                found[0][name] = kind
+                chosen[name] = kind
                 # Each executor of a release has run the function's `setup`, so it needs no other release.
-                found[1][name] = FunctionSettings(function.batch_size, function.batch_wait_s)
-            self.setups.follow(found[1], found[0])
-            if found != (updates.kinds, updates.settings):
-                (updates.kinds, updates.settings), self._catalog.is_behind = found, True
+                settings[name] = FunctionSettings(function.batch_size, function.batch_wait_s)
+            self.setups.follow(settings, chosen)
+            if (chosen, settings) != (updates.kinds, updates.settings):
+                updates.kinds, updates.settings, self._catalog.is_behind = chosen, settings, True
 
     def _set_versions(self, versions: Mapping[str, FunctionVersions]) -> None:
         self._updates.versions, self._catalog.is_behind = versions, True
 
     def _publish_all(self) -> None:
         """Send the Ingress a snapshot, with the present kinds and settings. Wait until it is applied."""
-        self.read_settings()
-        self._catalog.publish(as_snapshot=True)
+        if self._catalog.is_loaded.is_set():  # without the records, functions would lose their releases
+            self.apply_settings()
+            self._catalog.publish(as_snapshot=True)
 
     # --- deployed functions ---
 

@@ -1,4 +1,4 @@
-"""Converts what earlier versions have stored of a group's DAGs and apps. No other module knows those forms.
+"""Converts what earlier versions have stored of functions, DAGs and apps. No other module knows those forms.
 
 The Scheduler migrates before it reads anything else, and then leaves a mark in the store. It uses only Anna's
 protocol, so this works for an external store, too. A restored backup lacks the mark, and is migrated again.
@@ -17,6 +17,7 @@ import logging
 import os
 import re
 import zipfile
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
@@ -25,24 +26,28 @@ from blake3 import blake3
 
 from ray_sched.config import Config
 from ray_sched.core.catalog.members import catalog_name
-from ray_sched.core.catalog.registry import KnownDag
+from ray_sched.core.catalog.nameless_releases import digest_of
+from ray_sched.core.catalog.registry import FUNCTION_RECORDS, FUNCTIONS, KnownDag
 from ray_sched.core.catalog.releases import LISTS, ReleaseTable, pieces_prefix, table_key
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
+from ray_sched.kvs.objects import payload_of
 from ray_sched.releases.release_files import PIECE_BYTES
 from ray_sched.releases.requirements import log_group_packages, without_group_packages
 from ray_sched.scheduler.catalog_store import DRAINING, CatalogStore
-from ray_sched.scheduler.catalog_versions import DAG, CatalogVersions, Item
+from ray_sched.scheduler.catalog_versions import DAG, FUNCTION, CatalogVersions, Item
 from ray_sched.wire.apps_pb2 import ReleaseFiles
 from ray_sched.wire.codec import parse
-from ray_sched.wire.internal_pb2 import DagRecord
+from ray_sched.wire.internal_pb2 import DagRecord, FunctionRecord
 from ray_sched.wire.shared_pb2 import StringSet
 
 log = logging.getLogger(__name__)
 
 MIGRATED: Final = "ray_sched/migrated/6/"
 """The prefix of the marks. The group's name follows, because groups may share a store."""
+KINDS: Final = "ray_sched/kinds"
+SETTINGS: Final = "ray_sched/function_settings"
 DAG_INDEX: Final = "ray_sched/dags/"
 INDEX_KEYS: Final = 256
 ARCHIVES: Final = "ray_sched/releases/files/"
@@ -54,12 +59,41 @@ def migrate(config: Config, kvs: KvsClient, store: CatalogStore, versions: Catal
     mark = MIGRATED + config.group_name
     if kvs.existing([mark]):
         return
+    _migrate_function_lists(kvs, versions)
     _migrate_dag_index(config, kvs, store, versions)
     _migrate_draining_dags(config, kvs)
     if not config.join:
         _migrate_releases(kvs, table_key(config.kvs.host, config.group_of_apps))
     with suppress(KvsError):  # a group starts with a full store, too
         kvs.put_bytes(mark, b"1")
+
+
+def _migrate_function_lists(kvs: KvsClient, versions: CatalogVersions) -> None:
+    """Give records to the functions whose kind or settings only two lists have, as in 0.4 and earlier."""
+    lists = kvs.get_many([KINDS, SETTINGS])
+    for name, record in _listed_records(lists[KINDS], lists[SETTINGS]).items():
+        if not kvs.existing([FUNCTION_RECORDS + name]) and (stored := kvs.get(FUNCTIONS + name)) is not None:
+            record.digest = record.digest or digest_of(payload_of(stored))
+            with versions.changing(Item(FUNCTION, name)):
+                kvs.put_bytes(FUNCTION_RECORDS + name, record.SerializeToString())
+            versions.mark_outdated([Item(FUNCTION, name)])
+    for key in filter(lists.get, lists):
+        kvs.remove(key)
+
+
+def _listed_records(kinds: Lattice | None, settings: Lattice | None) -> dict[str, FunctionRecord]:
+    """Read a `StringSet` of "KIND NAME", and a JSON object with the settings by name."""
+    records = defaultdict[str, FunctionRecord](FunctionRecord)
+    try:
+        for entry in parse(StringSet, payload_of(kinds) if kinds else b"").keys:
+            kind, _, name = entry.partition(" ")
+            records[name].kind = kind
+        for name, each in json.loads(payload_of(settings) if settings else b"{}").items():
+            fields = "batch_size", "batch_wait_s", "replicas", "digest"
+            records[name].MergeFrom(FunctionRecord(**{field: each[field] for field in fields}))
+    except (BadMessageError, ValueError, TypeError, KeyError, AttributeError) as error:
+        log.error("key=%s or %s is not valid: register these functions again (%r)", KINDS, SETTINGS, error)
+    return records
 
 
 def _migrate_dag_index(

@@ -93,16 +93,11 @@ def test_a_failed_setup_runs_again_after_a_pause_and_then_never_again(
     assert [function(-1), function(-2)] == [1, 2]
 
 
-def test_settings_are_read_back_from_names_and_from_the_store() -> None:
-    private, public = FunctionSettings(32, 0.005, 2, program="ab12"), FunctionSettings(0, 0.0, 1, "ff")
+def test_settings_are_read_back_from_names() -> None:
+    private = FunctionSettings(32, 0.005, 2, program="ab12")
     name = function_settings.private_name("f~12", private)
     assert function_settings.settings_in(name) == private
     assert function_settings.settings_in("b1w1r1p1") == function_settings.settings_in("f~12") == NO_SETTINGS
-    assert function_settings.from_stored(function_settings.to_stored({"g": public})) == {"g": public}
-    assert function_settings.from_stored(None) == {}
-    for wrong in b"[]", b"\xff", b'{"g": {}}':
-        with pytest.raises(BadMessageError):
-            function_settings.from_stored(wrong)
 
 
 def test_threads_run_a_setup_once_and_wait_for_it() -> None:

@@ -14,7 +14,8 @@ import pytest
 
 from ray_sched.config import Config
 from ray_sched.core.catalog.members import catalog_name
-from ray_sched.core.catalog.registry import KnownDag
+from ray_sched.core.catalog.nameless_releases import digest_of
+from ray_sched.core.catalog.registry import FUNCTION_RECORDS, FUNCTIONS, KnownDag
 from ray_sched.core.catalog.releases import LISTS, RETIRED, SERVING, ReleaseTable, pieces_prefix, table_key
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
@@ -22,15 +23,20 @@ from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.releases import release_files
 from ray_sched.scheduler.catalog_store import DRAINING, CatalogStore
-from ray_sched.scheduler.catalog_versions import CatalogVersions
-from ray_sched.scheduler.migrations import ARCHIVES, DAG_INDEX, MIGRATED, migrate
+from ray_sched.scheduler.catalog_versions import FUNCTION, CatalogVersions, Item
+from ray_sched.scheduler.migrations import ARCHIVES, DAG_INDEX, KINDS, MIGRATED, SETTINGS, migrate
 from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, FilesOffer, ReleaseFiles, ReleaseSettings
+from ray_sched.wire.internal_pb2 import FunctionRecord
 from ray_sched.wire.shared_pb2 import StringSet
 from tests.dags import dag
 from tests.waiting import WAIT_S
 from tests.wire.fakes import Pusher
 from tests.wire.fakes.anna import FakeAnna
 
+SETTINGS_OF_4967EBC7 = (
+    b'{"f": {"batch_size": 8, "batch_wait_s": 0.0, "replicas": 2, "version": 1766741560000000, '
+    b'"digest": "5d41402abc4b2a76", "program": ""}}'
+)
 LARGE = b"x" * (release_files.PIECE_BYTES + 1)
 
 
@@ -45,6 +51,14 @@ class OldStore:
 
     def write(self, weights: bytes = b"1") -> None:
         kvs = self.kvs
+        for name in "f", "only kind", "recorded":
+            kvs.put_bytes(FUNCTIONS + name, b"code")
+            kvs.remove(FUNCTION_RECORDS + name)
+        kvs.put_bytes(FUNCTION_RECORDS + "recorded", FunctionRecord(kind="new").SerializeToString())
+        kinds = ["gpu f", "fast only kind", "old recorded", "gpu removed"]
+        kvs.put_bytes(KINDS, StringSet(keys=kinds).SerializeToString())
+        kvs.put_bytes(SETTINGS, SETTINGS_OF_4967EBC7)
+
         for name in "a", "with space", "b":
             kvs.put_bytes(name, dag(name, "f").SerializeToString())
         entries = ["2 a", "1 with space", "no number", "1 deleted"]
@@ -82,6 +96,16 @@ class OldStore:
         migrate(config, self.kvs, CatalogStore(config, self.kvs), versions)
 
     def check(self, weights: bytes = b"1") -> None:
+        assert self.catalog.function_records(["f", "only kind", "recorded", "removed"]) == {
+            "f": FunctionRecord(digest="5d41402abc4b2a76", kind="gpu", batch_size=8, replicas=2),
+            "only kind": FunctionRecord(digest=digest_of(b"code"), kind="fast"),
+            "recorded": FunctionRecord(kind="new"),
+        }
+        versions = CatalogVersions(self.kvs, self.config.address)
+        versions.read()
+        with versions.outdated() as items:
+            assert {Item(FUNCTION, "f"), Item(FUNCTION, "only kind")} <= items
+
         records = self.catalog.dag_records(["a", "with space", "b", "deleted"])
         assert {name: each.replicas for name, each in records.items()} == {"a": 2, "with space": 1, "b": 0}
         assert [each.dag.name for each in self.catalog.draining_dags()] == ["gone"]
@@ -101,7 +125,7 @@ class OldStore:
         }
         assert (files.roots, files.path) == ([b".", b"../lib/tools.py"], [b"src", b"../lib"])
         old = [self.index, f"{self.index}/7", f"{self.index}/8", ARCHIVES + "live", ARCHIVES + "unused"]
-        assert self.kvs.existing(old) == []
+        assert self.kvs.existing([*old, KINDS, SETTINGS]) == []
 
     def _piece(self, piece: release_files.FilePiece) -> bytes:
         content = self.kvs.get_bytes(pieces_prefix(self.apps) + piece.hash.hex()) or b""

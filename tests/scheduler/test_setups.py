@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -10,20 +10,18 @@ import ray_sched
 from ray_sched.cluster import names
 from ray_sched.cluster.messages import ReleaseSupply
 from ray_sched.config import Config
-from ray_sched.core.catalog.function_settings import FunctionSettings, from_stored
+from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.kvs.lattices import LWW
 from ray_sched.scheduler.setups import Setups
 from ray_sched.wire.apps_pb2 import DeployedFunction
 from tests.actors.in_process import group
-from tests.actors.neighbours import HOST
+from tests.actors.neighbours import HOST, Neighbours
+from tests.actors.test_deleted_dags import restart_scheduler
 from tests.waiting import WAIT_S, eventually
 
 CONFIG = Config().replace(**{"executor.count": 1})
-SETTINGS_OF_4967EBC7 = (
-    b'{"f": {"batch_size": 8, "batch_wait_s": 0.0, "replicas": 2, "version": 1766741560000000, '
-    b'"digest": "5d41402abc4b2a76", "program": ""}}'
-)
+SETTINGS = {"f": FunctionSettings(8, 0.0, 2, "5d41402abc4b2a76")}
 READY = ReleaseSupply(1, (DeployedFunction(name="f").SerializeToString(),))
 
 
@@ -43,7 +41,7 @@ def started(store: Store, published: list[Any], config: Config = CONFIG) -> Setu
 def test_a_function_that_an_earlier_version_has_stored_gets_a_release() -> None:
     published = []
     setups = started(Store({"funcs/f": b"code"}), published)
-    setups.follow(from_stored(SETTINGS_OF_4967EBC7), {"f": "gpu"})
+    setups.follow(SETTINGS, {"f": "gpu"})
     wanted = setups.wanted()
     assert [(each.kind, each.least, each.functions) for each in wanted.values()] == [
         ("cpu", 0, ("f",)),
@@ -75,7 +73,7 @@ def test_the_old_code_stays_in_the_store_through_a_restart_until_its_release_has
 def test_a_group_that_starts_no_executors_makes_no_releases() -> None:
     published = []
     setups = started(Store({"funcs/f": b"code"}), published, CONFIG.replace(**{"executor.count": 0}))
-    setups.follow(from_stored(SETTINGS_OF_4967EBC7), {})
+    setups.follow(SETTINGS, {})
     assert not published and not setups.wanted()
 
 
@@ -92,3 +90,15 @@ def test_in_local_mode_an_ordinary_executor_runs_the_setup_once_for_each_version
                 assert [remote().result(WAIT_S) for _ in range(3)] == [[version]] * 3
         finally:
             executor.stop()
+
+
+def test_a_restarted_scheduler_never_lacks_the_settings_of_a_function(tmp_path: Path, monkeypatch) -> None:
+    with ExitStack() as stack:
+        neighbours, followed = Neighbours(stack, tmp_path), []
+        neighbours.client.function(abs, name="f", setup=dict, replicas=2, executor="gpu")
+        monkeypatch.setattr(Setups, "follow", lambda _, *given: followed.append(given))
+        restart_scheduler(neighbours)
+        assert followed
+        for settings, kinds in followed:
+            assert (settings["f"].replicas, kinds) == (2, {"f": "gpu"})
+        assert [*map(neighbours.client.stored_kind, "fg")] == ["gpu", None]

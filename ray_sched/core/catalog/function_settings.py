@@ -10,17 +10,14 @@ A *private* function has a name that the client has generated, as for `client.su
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
-from ray_sched.errors import BadMessageError, InvalidArgumentError
+from ray_sched.errors import InvalidArgumentError
 
-SETTINGS: Final = "ray_sched/function_settings"
-"""The store key of a JSON object with the settings of each public function that has any."""
 MAX_BATCH_SIZE: Final = 10_000
 MAX_BATCH_WAIT_S: Final = 3600
 MAX_REPLICAS: Final = 1000
@@ -89,18 +86,3 @@ def settings_in(name: str) -> FunctionSettings:
     return FunctionSettings(
         min(size, MAX_BATCH_SIZE), wait_us / 1e6, min(replicas, MAX_REPLICAS), program=found[4]
     )
-
-
-def to_stored(settings: Mapping[str, FunctionSettings]) -> bytes:
-    return json.dumps({name: each._asdict() for name, each in settings.items()}).encode()
-
-
-def from_stored(stored: bytes | None) -> dict[str, FunctionSettings]:
-    """Return the settings by function in the value of `SETTINGS`. Raises BadMessageError."""
-    try:
-        return {
-            name: FunctionSettings(*[type(zero)(each[key]) for key, zero in NO_SETTINGS._asdict().items()])
-            for name, each in json.loads(stored or b"{}").items()
-        }
-    except (ValueError, TypeError, KeyError, AttributeError) as error:
-        raise BadMessageError(f"{type(error).__name__}: {error}") from error

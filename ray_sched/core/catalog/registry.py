@@ -23,11 +23,12 @@ from ray_sched.errors import (
     QueueFullError,
 )
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import shared_pb2
 from ray_sched.wire.codec import parse
 
 FUNCTIONS: Final = "funcs/"
 """The prefix of the store keys of functions."""
+FUNCTION_RECORDS: Final = "ray_sched/catalog/functions/"
+"""The prefix for each public function's `FunctionRecord`, with its kind and settings."""
 EXPIRES_S: Final = 86_400
 """Unused functions and DAGs expire after this time, if their names were generated."""
 GENERATED_MARK: Final = "~"
@@ -38,16 +39,6 @@ LASTING_PROGRAM: Final = f"{PROGRAM}{GENERATED_MARK}"
 """The prefix for source files that functions with a public name need. These files do not expire."""
 RUN: Final = "run"
 """The name of the variable that says which run of a program has sent a function."""
-
-
-KINDS: Final = "ray_sched/kinds"
-"""The store key of a `StringSet` with "KIND NAME" for each function that has a kind of executor."""
-
-
-def kinds_in(stored: bytes | None) -> dict[str, str]:
-    """Return the kinds by function in the value of `KINDS`. Raises BadMessageError."""
-    entries = parse(shared_pb2.StringSet, stored or b"").keys
-    return {name: kind for kind, _, name in (entry.partition(" ") for entry in entries)}
 
 
 def is_deleted_dag(stored: bytes) -> bool:
