@@ -242,7 +242,7 @@ BUGS = {
     ),
     "a cancel does not wait for the disk": Bug(
         CallRequests,
-        "_cancel",
+        "on_cancellation",
         "self._owner.mode.is_durable and",
         "False and",
         "a cancel is on the disk",
