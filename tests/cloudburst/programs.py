@@ -238,10 +238,12 @@ class Executor:
 
     def _on_depart(self, _: bytes) -> None:
         self._is_departing, self.functions = True, []
+        # The real one may exit at once, and lose a call that is on its way, with any scheduler.
+        self._may_exit_at = time.monotonic() + PERIOD_S
         self._report()
 
     def _exit_if_departed(self) -> None:
-        if self._is_departing and not self._schedules:
+        if self._is_departing and not self._schedules and time.monotonic() >= self._may_exit_at:
             self._pusher.push(ports.tcp(self._management, ports.MGMT_DEPART), self.ip.encode())
             self._is_stopped = True
 
