@@ -382,6 +382,8 @@ class ExecutorUpdates:
         for address, since in list(self._silent.items()):
             if now - since >= self._config.scheduler.silent_call_timeout_s:
                 del self._silent[address]
+                if address not in self._table.executors:  # one that has departed still has its sockets
+                    self._out.give_up(address)
                 self._forget_port(address)
                 self._owner.handed_over.on_executor_timed_out(address, now)
         for address in [address for address, at in self._listed_at.items() if now - at >= LISTED_S]:

@@ -68,7 +68,9 @@ def test_an_ingress_does_not_grow_as_executors_dags_and_clients_come_and_go(
 ) -> None:
     caplog.set_level(logging.CRITICAL, "ray_sched")  # pytest keeps what is logged, with all objects
     updates = itertools.count(1)
-    config = CONFIG.replace(host=new_address(), **{"constants.remembered": 10})
+    # A departed executor may finish its calls until their time-out.
+    settings = {"constants.remembered": 10, "scheduler.silent_call_timeout_s": 2}
+    config = CONFIG.replace(host=new_address(), **settings)
     with ExitStack() as stack:
         serve(config.kvs_host, stack, Store())
         ingress = stack.enter_context(running(config))
