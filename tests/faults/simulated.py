@@ -434,7 +434,8 @@ class Simulation:
             if not work.is_lost:
                 check_answer(work, values[key])
         for id, work in rules.works.items():
-            if work.is_overwritten and not work.is_retried:
+            has_come_back = work.is_lost and work.renewals  # such as a refused job whose sync has failed
+            if work.is_overwritten and not (work.is_retried or has_come_back):
                 require(values[work.result_key] == OVERWRITTEN, "a result is not stored again later", work)
             if id in rules.ended and not work.was_handed_over:
                 key = ONCE + id if work.is_kept else "" if work.is_overwritten else work.result_key
