@@ -151,7 +151,7 @@ def test_only_two_nodes_read_a_large_variable_from_the_store(
     assert len(reads) == 2
 
 
-@pytest.mark.parametrize("ip", [IP, NODES[0]])
+@pytest.mark.parametrize("ip", [IP, NODES[0]], ids=["near", "far"])
 def test_a_large_variable_is_read_from_the_file_of_the_store(
     group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ip: str
 ) -> None:
