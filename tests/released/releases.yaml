@@ -32,6 +32,8 @@
     it reads the web page's own requests, which the manual does not describe:
       - tests/system/test_http.py::test_a_waiting_call_is_cancelled
       - tests/system/test_http.py::test_the_page_sees_the_group_and_its_calls
+    it counts the calls of an internal method of the store's client:
+      - tests/system/test_shared_values.py::test_a_large_variable_of_many_functions_is_uploaded_once
     it reads the source tree:
       - tests/system/test_examples.py::test_the_files_of_the_architecture_page_exist
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder

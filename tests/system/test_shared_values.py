@@ -60,14 +60,14 @@ def test_values_end_with_their_client(client):
 
 
 def test_a_large_variable_of_many_functions_is_uploaded_once(client, monkeypatch):
-    uploads, put = [], KvsClient.put_expiring
+    uploads, put = [], KvsClient.put_file
 
-    def noting(kvs, key, value, ttl_s):
-        if len(value) >= 8_000_000:
+    def noting(kvs, key, content, ttl_s):
+        if len(content.whole) >= 8_000_000:
             uploads.append(key)
-        put(kvs, key, value, ttl_s)
+        put(kvs, key, content, ttl_s)
 
-    monkeypatch.setattr(KvsClient, "put_expiring", noting)
+    monkeypatch.setattr(KvsClient, "put_file", noting)
     array = np.arange(1_000_000) + 1
     assert [client.submit(lambda i=i: int(array[i])).result(60) for i in range(5)] == [1, 2, 3, 4, 5]
     assert len(uploads) == 1
