@@ -354,7 +354,8 @@ def test_shared_and_stored_values_move_only_to_the_store(machine: Machine) -> No
         assert SIZE < moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
 
 
-def test_a_large_variable_goes_through_the_store_once(machine: Machine) -> None:
+@pytest.mark.parametrize(("machine", "copies"), [(False, 0), (True, 1)], indirect=["machine"])
+def test_a_large_variable_moves_only_to_the_disk_of_the_store(machine: Machine, copies: int) -> None:
     def work() -> None:
         for factor in range(3):
             total = machine.client.function(lambda factor=factor: factor * int(values.sum()))
@@ -362,7 +363,7 @@ def test_a_large_variable_goes_through_the_store_once(machine: Machine) -> None:
 
     values = np.ones(SIZE // 8)
     moved = moved_by(work)
-    assert SIZE < moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert copies * SIZE < moved.in_all < copies * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
 
 
 def test_an_argument_moves_nothing(machine: Machine) -> None:
