@@ -10,9 +10,11 @@ from unittest import mock
 import ray_sched
 from ray_sched.client.peers.capabilities import Peer
 from ray_sched.cluster import names
+from ray_sched.cluster.group import PARTS
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.wire import ports
+from tests.actors import in_process
 from tests.actors.in_process import group
 from tests.addresses import module_addresses
 from tests.waiting import eventually
@@ -75,3 +77,15 @@ class Neighbours:
 
     def _await(self, ip: str, tid: int) -> None:
         eventually(lambda: not self.actors[names.POLICY].unknown([(ip, tid)]), "the executor is known")
+
+
+def restart_scheduler(neighbours: Neighbours) -> Any:
+    """Return what the new Scheduler says when it is ready."""
+    actors = neighbours.actors
+    actors[names.SCHEDULER].stop()
+    scheduler = in_process._start(PARTS[names.SCHEDULER], neighbours.config, names.SCHEDULER)
+    actors[names.SCHEDULER] = scheduler
+    facts = scheduler.ready()
+    scheduler._dags.reconcile()
+    actors[names.INGRESS].learn(scheduler.whole_update())
+    return facts

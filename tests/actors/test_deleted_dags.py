@@ -12,10 +12,8 @@ import pytest
 
 import ray_sched
 from ray_sched.cluster import names
-from ray_sched.cluster.group import PARTS
 from ray_sched.serialization.values import dumps
-from tests.actors import in_process
-from tests.actors.neighbours import Neighbours
+from tests.actors.neighbours import Neighbours, restart_scheduler
 from tests.waiting import WAIT_S, eventually
 
 
@@ -28,18 +26,6 @@ def neighbours(tmp_path: Path) -> Iterator[Neighbours]:
 
 def draining(neighbours: Neighbours) -> Any:
     return neighbours.actors[names.SCHEDULER]._dags.draining
-
-
-def restart_scheduler(neighbours: Neighbours) -> Any:
-    """Return what the new Scheduler says when it is ready."""
-    actors = neighbours.actors
-    actors[names.SCHEDULER].stop()
-    scheduler = in_process._start(PARTS[names.SCHEDULER], neighbours.config, names.SCHEDULER)
-    actors[names.SCHEDULER] = scheduler
-    facts = scheduler.ready()
-    scheduler._dags.reconcile()
-    actors[names.INGRESS].learn(scheduler.whole_update())
-    return facts
 
 
 def increase(library: Any, x: int) -> int:

@@ -16,8 +16,7 @@ from ray_sched.kvs.lattices import LWW
 from ray_sched.scheduler.setups import Setups
 from ray_sched.wire.apps_pb2 import DeployedFunction
 from tests.actors.in_process import group
-from tests.actors.neighbours import HOST, Neighbours
-from tests.actors.test_deleted_dags import restart_scheduler
+from tests.actors.neighbours import HOST, Neighbours, restart_scheduler
 from tests.waiting import WAIT_S, eventually
 
 CONFIG = Config().replace(**{"executor.count": 1})
