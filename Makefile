@@ -19,7 +19,7 @@
 #   make faults          kill processes and fill the memory for SECONDS=120, and simulate SEEDS=1000 groups starting at SEED=1
 #   make fuzz            send random messages to every kind of port, for SECONDS=60 each
 #   make bench           run the benchmarks (ARGS=--quick for the main rows)
-#   make bench-released  compare the main benchmarks with the last release, in about 4 minutes
+#   make bench-released  compare the main benchmarks with the last release, in 3 to 6 minutes
 #
 # Files:
 #   make docs            build the documentation: build/site/index.html
