@@ -45,10 +45,11 @@ KINDS = {
     with concurrent.futures.ProcessPoolExecutor(2) as pool:
         return areas(pool.map(work, range(4)))""",
     "Process": """
-    queue = multiprocessing.Queue()
+    fork = multiprocessing.get_context("fork")
+    queue = fork.Queue()
     def put(x):
         queue.put(work(x))
-    processes = [multiprocessing.Process(target=put, args=(x,)) for x in range(4)]
+    processes = [fork.Process(target=put, args=(x,)) for x in range(4)]
     for process in processes:
         process.start()
     return sorted(areas(queue.get() for process in processes))""",
@@ -83,8 +84,9 @@ def add(x):
 def task():
     global data, lock, total
     data = bytes(20_000_000)
-    lock, total = multiprocessing.Lock(), multiprocessing.Value("q", 0)
-    with multiprocessing.Pool(2) as pool:
+    fork = multiprocessing.get_context("fork")
+    lock, total = fork.Lock(), fork.Value("q", 0)
+    with fork.Pool(2) as pool:
         pool.map(add, range(5))
     return total.value
 
@@ -92,6 +94,16 @@ print(client.submit(task).result(timeout=100))
 """
     })  # fmt: skip
     assert program.run() == "200000000\n"
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_each_start_method_gives_the_result_or_an_error(program: Program, method: str) -> None:
+    program.copy(SCRIPTS / "processes/start_methods.py")
+    refused = "ran" if method == "fork" else "refused"
+    assert program.run(METHOD=method).splitlines() == [
+        "changed [1, 2]", "large 2000000", "closure [0, 1, 2]", f"pool {refused}", f"process {refused}",
+        f"after a fork {refused}",
+    ]  # fmt: skip
 
 
 def test_executor_restarts_while_a_process_of_the_last_function_runs(program: Program) -> None:

@@ -21,16 +21,18 @@ import sys
 import threading
 from collections import ChainMap
 from collections.abc import MutableMapping
+from functools import partial
+from multiprocessing.context import get_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from types import FrameType, FunctionType
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NoReturn
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from ray_sched.serialization.pickler import Pickler
 from ray_sched.wire.process_sockets import visit_sockets
 
 MAX_BYTES: Final = 1_000_000
-"""Functions that refer to more data are only sent to forked processes, which have the data already."""
+"""If a forked process has inherited a function that refers to more data, that is not sent along."""
 
 
 def prepare() -> None:
@@ -78,6 +80,7 @@ def _identity(found: socket.socket) -> set[Any]:
 _inherited: MutableMapping[int, Any] = WeakValueDictionary()
 """The program's functions and classes at the latest fork, by `id`. The child has inherited them."""
 _pickles: MutableMapping[Any, bytes] = WeakKeyDictionary()
+"""Those of the inherited ones, for a process that is older than the fork or was started otherwise."""
 
 
 def _remember(frame: FrameType | None) -> None:
@@ -89,6 +92,7 @@ def _remember(frame: FrameType | None) -> None:
         frame = frame.f_back
     if found:
         _inherited.clear()
+        _pickles.clear()
         _inherited.update(found)
 
 
@@ -104,10 +108,15 @@ def _reduce(pickler: ForkingPickler, value: Any) -> Any:
     """Pickle functions and classes with their code if other processes cannot import them."""
     if not _has_code(value) or (value.__module__ in sys.modules and value.__module__ != "__main__"):
         return NotImplemented
-    return _load, (id(value), value.__qualname__, _pickle(value))
+    if get_spawning_popen() is None and id(value) in _inherited:
+        return _load, (id(value), value.__qualname__, _small_pickle(value))
+    # No fork has it. So it needs its present variables, and an error must come here: a pool would hang.
+    file = io.BytesIO()
+    _Pickler(file).dump(value)
+    return _load, (0, value.__qualname__, file.getvalue())
 
 
-def _pickle(value: Any) -> bytes:
+def _small_pickle(value: Any) -> bytes:
     """Return the pickled function or class; nothing if that is not possible or takes too much memory."""
     body = _pickles.get(value)
     if body is None:
@@ -125,11 +134,14 @@ def _load(number: int, name: str, body: bytes) -> Any:
     found = _inherited.get(number)
     if found is not None and found.__qualname__ == name:
         return found
-    if not body:
-        raise pickle.UnpicklingError(
-            f"{name} refers to objects that only a forked process has: pass them as arguments"
-        )
-    return pickle.loads(body)
+    return pickle.loads(body) if body else partial(_refuse, name)
+
+
+def _refuse(name: str, /, *args: object, **keywords: object) -> NoReturn:
+    """Fail when called. A pool reports that, but waits for ever for a task that it cannot unpickle."""
+    raise pickle.UnpicklingError(
+        f"{name} refers to objects that only a forked process has: pass them as arguments"
+    )
 
 
 _reducers: Final = ForkingPickler._extra_reducers  # type: ignore[attr-defined]
