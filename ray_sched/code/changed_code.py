@@ -50,6 +50,7 @@ from ray_sched.code.import_log import import_of
 from ray_sched.runtime.program_warnings import warn
 from ray_sched.runtime.served import Served
 from ray_sched.serialization import pickling
+from ray_sched.serialization.lazy_annotations import attributes_as_text
 from ray_sched.serialization.own_modules import is_own
 
 CODE: Final = "__code__"
@@ -369,13 +370,8 @@ def _take_apart(value: Any) -> tuple[object, dict[str, Any]]:
 def _parts_of_class(cls: type) -> dict[str, Any]:
     parts: dict[str, Any] = {f"base {index}": base for index, base in enumerate((type(cls), *cls.__bases__))}
     members = members_of(cls)
-    if sys.version_info >= (3, 14):  # annotations are no longer a member
-        import annotationlib
-
-        with suppress(Exception):
-            members["__annotations__"] = annotationlib.get_annotations(
-                cls, format=annotationlib.Format.STRING
-            )
+    with suppress(Exception):
+        members |= attributes_as_text(cls)
     for name, member in members.items():
         if name == "__private_attributes__":  # pydantic also caches something in them
             parts[name] = [

@@ -23,8 +23,11 @@ if sys.version_info < (3, 14):
     def lazy_attributes(cls: type) -> dict[str, Any]:
         return {}
 
+    def attributes_as_text(cls: type) -> dict[str, Any]:
+        return {}
+
 else:
-    from annotationlib import Format, call_annotate_function, get_annotations
+    from annotationlib import Format, annotations_to_string, call_annotate_function, get_annotations
 
     def lazy_attributes(cls: type) -> dict[str, Any]:
         """Return a class's `__annotations__` as an attribute, if cloudpickle would leave them out.
@@ -38,6 +41,14 @@ else:
             return {"__annotations__": annotate(Format.VALUE)}
         except Exception:
             return {"__annotations__": call_annotate_function(annotate, Format.STRING, owner=cls)}
+
+    def attributes_as_text(cls: type) -> dict[str, Any]:
+        """Return a class's `__annotations__` as an attribute, unevaluated. This does not change the class."""
+        members = vars(cls)
+        if annotate := members.get("__annotate_func__"):
+            return {"__annotations__": call_annotate_function(annotate, Format.STRING, owner=cls)}
+        known = members.get("__annotations__") or members.get("__annotations_cache__", {})
+        return {"__annotations__": annotations_to_string(known)}
 
     def read_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
         """Return a function's signature. Raises as `inspect.signature`, but not because of annotations."""

@@ -7,6 +7,8 @@ import sys
 import pytest
 
 from ray_sched.client.functions import plain
+from ray_sched.code.captured import Place
+from ray_sched.code.changed_code import checksum_of
 from ray_sched.runtime.around import with_around
 from ray_sched.serialization import pickling, unpickling
 from ray_sched.signatures.signature import signature_of
@@ -41,3 +43,15 @@ def test_a_class_keeps_its_annotations(monkeypatch: pytest.MonkeyPatch) -> None:
         known, other = unpickling.load(pickled)
     assert known is not script["Known"]
     assert (known.__annotations__, other.__annotations__) == ({"x": int}, {"x": "Unknown"})
+
+
+@pytest.mark.parametrize("start", ["", "from __future__ import annotations\n"])
+def test_the_checksum_of_a_class_has_its_annotations_and_adds_no_attribute(start: str) -> None:
+    checksums = []
+    for body in "pass", "x: int", "x: str", "x: int":
+        script = {"__name__": "__main__"}
+        exec(f"{start}class Point: {body}", script)
+        before = [*vars(script["Point"])]
+        checksums.append(checksum_of(script["Point"], Place("__main__", "Point", ""), lambda *_: False))
+        assert [*vars(script["Point"])] == before
+    assert len({*checksums}) == 3 and checksums[1] == checksums[3]
