@@ -14,6 +14,7 @@ from numbers import Integral, Real
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, overload
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.client import tracing
 from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters
 from ray_sched.client.dags import RemoteDag
@@ -123,7 +124,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         self._is_shut_down = False
         self._maps: list[MappedCalls] = []
         """The maps that still have calls to make."""
-        self._maps_lock = threading.Lock()
+        self._maps_lock = new_lock()
         self.group: OwnGroup | None = None
         """The group that `ray_sched.start` has started for this client."""
 
@@ -603,7 +604,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def _after_fork(self) -> None:
         super()._after_fork()
-        self._maps, self._maps_lock = [], threading.Lock()
+        self._maps, self._maps_lock = [], new_lock()
         self._latest_functions = LatestFunctions(self._unnamed)
 
     def close(self) -> None:

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from ray_sched.basics.locks import new_lock, new_reentrant_lock
 from ray_sched.basics.sleeping import sleep
 from ray_sched.blobs.shared_memory import keys_folder_at
 from ray_sched.client.client import Client
@@ -336,7 +337,7 @@ def _is_reached(connection: Connection, connected_s: float) -> bool:
 
 _shared: dict[str, Client] = {}
 """The clients of this executor, which its functions share, by host."""
-_shared_lock = threading.Lock()
+_shared_lock = new_lock()
 
 
 def close_shared(host: str) -> None:
@@ -368,7 +369,7 @@ def reconnect(host: str, timeout_s: float) -> Client:
 
 _clients: dict[str, Client] = {}
 """The default clients, by `chosen_host`. After a fork they reconnect by themselves."""
-_lock = threading.RLock()
+_lock = new_reentrant_lock()
 _failure: tuple[str, float, Exception | None] = "", 0.0, None
 """The host of the last group that did not answer, the time, and the error."""
 
@@ -438,7 +439,7 @@ def one_at_a_time(host: str) -> Iterator[None]:
 
 def _after_fork() -> None:
     global _lock
-    _lock = threading.RLock()
+    _lock = new_reentrant_lock()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
-import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.client import tracing
 from ray_sched.client.functions import (
     RemoteFunction,
@@ -103,7 +103,7 @@ class _Registration:
         self.inputs: dict[str, list[int]] = {}
         """For each function that gets arguments of the DAG, their positions."""
         self._snapshot: Snapshot | None = None
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     @property
     def fingerprint(self) -> str:

@@ -15,6 +15,7 @@ from concurrent.futures._base import FINISHED as FINISHED
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
+from ray_sched.basics import locks
 from ray_sched.runtime import nesting
 
 R = TypeVar("R")
@@ -31,6 +32,8 @@ class _Condition(_thread.RLock):  # type: ignore[misc]
 
     __slots__ = ("waiting",)
     waiting: threading.Condition | None
+    if locks.NEEDS_ENTER:
+        __enter__: Any = locks.enter
 
     def wait(self, timeout: float | None = None) -> None:
         self.waiting = self.waiting or threading.Condition(self)

@@ -26,6 +26,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, TypedDict, TypeVar
 
+from ray_sched.basics.locks import new_reentrant_lock
 from ray_sched.basics.plain_numbers import plain_number
 from ray_sched.client.calls.map_parts import Item, MapParts
 from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
@@ -116,7 +117,7 @@ class Mapping:
         self._context = contextvars.copy_context()
         """The caller's context, which has the calls' depth and span."""
         self._pid = os.getpid()
-        self._lock = threading.RLock()
+        self._lock = new_reentrant_lock()
         """Held while items are read."""
         self._has_ended = threading.Event()
         self._rounds_due = 0

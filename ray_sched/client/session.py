@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 import time
 import warnings
 import weakref
@@ -12,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, cast
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.basics.sleeping import sleep
 from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.owner import Calls
@@ -114,7 +114,7 @@ class Session:
         self.is_connected = True
         """False in a forked process, until it uses the session."""
         self.is_closed = False
-        self._connecting = threading.Lock()
+        self._connecting = new_lock()
         _sessions[self] = None
 
     def _open(self, contact: Contact, renewals: Renewals | None) -> None:
@@ -156,7 +156,7 @@ class Session:
         return self._kvs
 
     def _after_fork(self) -> None:
-        self._connecting = threading.Lock()
+        self._connecting = new_lock()
         if self.is_connected:
             self.is_connected = False
             _inherited.extend(vars(self).pop(name) for name in self._of_process())

@@ -16,12 +16,12 @@ import contextlib
 import itertools
 import os
 import pickle
-import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.blobs.own_files import OwnFile
 from ray_sched.blobs.shared_files import digest
 from ray_sched.client.calls.job_calls import JobNeeds
@@ -104,7 +104,7 @@ class SharedValues:
         self._files: WeakValueDictionary[str, Shared[Any]] = WeakValueDictionary()
         """The values with the files of arguments, by the hashes of these files."""
         self._file_keys: set[str] = set()
-        self._uploading = threading.Lock()
+        self._uploading = new_lock()
         self._is_closed = False
         self._pid = os.getpid()
         _of_clients[id(self)] = self

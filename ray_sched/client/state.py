@@ -15,11 +15,11 @@ from __future__ import annotations
 import contextlib
 import numbers
 import os
-import threading
 from collections import Counter as Counts
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, ClassVar, Final
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.basics.plain_numbers import plain_number
 from ray_sched.client.dictionary_migration import MIGRATED, key_in_0_2, migrate_dictionary
 from ray_sched.core.bounded_dict import BoundedDict
@@ -76,7 +76,7 @@ class State:
         """`client` returns the client that pickles of counters, sets and dictionaries refer to."""
         self._kvs: Callable[[], KvsClient] = lambda: kvs
         self._client = client
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._writers: dict[str, _Writer] = {}
         """This process's writer for each counter."""
         self.migrated: BoundedDict[str, None] = BoundedDict(REMEMBERED_DICTIONARIES)
@@ -88,7 +88,7 @@ class State:
 
     def after_fork(self, kvs: Callable[[], KvsClient]) -> None:
         """Count as a new writer: two processes with the same entries would overwrite each other's counts."""
-        self._kvs, self._lock, self._writers = kvs, threading.Lock(), {}
+        self._kvs, self._lock, self._writers = kvs, new_lock(), {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _state_of, (self._client(),)

@@ -16,7 +16,6 @@ import re
 import select
 import sys
 import sysconfig
-import threading
 import time
 import zipfile
 from collections.abc import Iterable, Iterator, Set
@@ -26,6 +25,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.code import notebook
 from ray_sched.code.byte_code import UNKNOWN_MODULE, Import, uses_of
 from ray_sched.code.import_log import import_of, working_directory
@@ -98,7 +98,7 @@ given: Sources | None = None
 _RUN: Final = os.urandom(8).hex()
 RUN_BEGAN: Final = time.time()
 _PROCESS_BEGAN_NS: Final = int((process_began() + 0.01) * 1e9)  # Linux rounds the start down to 10 ms
-_lock = threading.Lock()
+_lock = new_lock()
 _edits = 0
 """How often `_collect_if_edited` has found an edit."""
 _collected: dict[Path, tuple[int, int]] = {}

@@ -19,6 +19,7 @@ from typing import Final, Protocol, TypeVar
 
 import zmq
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.blobs.shared_files import Content
 from ray_sched.config import Config
 from ray_sched.core.catalog.registry import is_deleted_dag
@@ -156,7 +157,7 @@ class KvsClient:
         """The callbacks of the operations in flight."""
         self._servers = Channels(self._context, MAX_SERVER_SOCKETS, keys=keys)
         self._warnings = RateLimitedWarnings(logger)
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._closed = False
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name=f"kvs-client-{local_ip}", daemon=True)

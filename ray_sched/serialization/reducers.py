@@ -17,13 +17,14 @@ from typing import Any, Final
 
 import cloudpickle
 
+from ray_sched.basics.locks import new_reentrant_lock
 from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickler import REDUCERS
 
 MEMBER_DATA: Final = "data"
 """A key in the spare argument of an enum's constructor: for each member, the arguments of its data type."""
 _HOOK: Final = "__init_subclass__"
-_hook_lock: Final = threading.RLock()
+_hook_lock: Final = new_reentrant_lock()
 _IN_CLASS_BODY: Final = ("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 
 

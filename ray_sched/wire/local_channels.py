@@ -28,6 +28,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from ray_sched.basics.locks import new_reentrant_lock
 from ray_sched.wire.calls_pb2 import Block
 from ray_sched.wire.readiness import has_epoll
 from ray_sched.wire.sockets import HIGH_WATER_MARK
@@ -67,7 +68,7 @@ class LocalChannel:
         """The start of the next message's length."""
         self._missing: memoryview | None = None
         """The part of a message's buffer that is still to be read."""
-        self._lock = threading.RLock()  # a destructor may send while this thread does
+        self._lock = new_reentrant_lock()  # a destructor may send while this thread does
         """Guards `_unsent` against the writer thread."""
         self._unsent: deque[bytes | memoryview] = deque()
         """The frames that wait for the socket. The thread that adds the first one gets all of them sent."""

@@ -11,12 +11,13 @@ import os
 import select
 import selectors
 import socket as sockets
-import threading
 from collections.abc import Iterable
 from typing import Any, Final, Protocol
 
 import zmq
 import zmq.backend
+
+from ray_sched.basics.locks import new_reentrant_lock
 
 READABLE: Final = getattr(select, "EPOLLIN", 1)
 ONCE: Final = getattr(select, "EPOLLET", 0)
@@ -50,7 +51,7 @@ class Waker:
     """A file descriptor that is readable from `wake` to `clear`. Any thread may call `wake`, at any time."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()  # a destructor may wake while this thread does
+        self._lock = new_reentrant_lock()  # a destructor may wake while this thread does
         """Prevents a write to a closed descriptor, whose number may be in use again."""
         self._is_closed = False
         self._pair = None if has_epoll() else sockets.socketpair()

@@ -16,6 +16,7 @@ from itertools import groupby, starmap
 from operator import attrgetter
 from typing import Final
 
+from ray_sched.basics.locks import new_reentrant_lock
 from ray_sched.client.calls.pending_call import PendingCall, SentArguments, event_of
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, RaySchedError
@@ -59,7 +60,7 @@ class Batches:
     ) -> None:
         self._connection = connection
         self._on_refused = on_refused
-        self._lock = threading.RLock()
+        self._lock = new_reentrant_lock()
         self._calls: list[PendingCall] = []
         self._bytes = 0
         self._may_be_sent = False

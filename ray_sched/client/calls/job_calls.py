@@ -6,11 +6,11 @@ A client keeps nothing of a job from `enqueue`. The job's future asks for the re
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
+from ray_sched.basics.locks import new_reentrant_lock
 from ray_sched.client.future import Future
 from ray_sched.client.futures_internals import LazyState
 from ray_sched.client.transport.connection import Connection, MovedError
@@ -44,7 +44,7 @@ class JobNeeds:
         self._sent: dict[str, int] = {}
         """How many store keys were named for each program. An executor's client makes jobs for many."""
         self._repeat_at = 0.0
-        self._lock = threading.RLock()
+        self._lock = new_reentrant_lock()
 
     def add(self, key: str) -> None:
         with self._lock:

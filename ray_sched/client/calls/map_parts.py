@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from ray_sched.basics.locks import new_reentrant_lock
 from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
 from ray_sched.client.future import Future
 from ray_sched.client.request_builders import small_arguments
@@ -66,7 +66,7 @@ class MapParts:
         self._block_size = block_size
         self._returns_errors = returns_errors
         self._on_failure = on_failure
-        self._lock = threading.RLock()
+        self._lock = new_reentrant_lock()
         self._items: list[Item] = []
         self._arguments: list[bytes] = []
         self._open_bytes = 0

@@ -6,11 +6,11 @@ becomes an ordinary call with a future: it prints, fails, has a large result, is
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError
 from typing import Any, NamedTuple, Protocol
 
+from ray_sched.basics.locks import new_reentrant_lock
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.calls.renewal import Register
 from ray_sched.client.future import Future
@@ -37,7 +37,7 @@ class PendingBlock(PendingCall):
         """Whether this program has cancelled the items that had not started."""
         self._items = items
         self._table = table
-        self._lock = threading.RLock()
+        self._lock = new_reentrant_lock()
         self._awaited: tuple[int, Future[Any]] | None = None
         future.add_done_callback(lambda _: self._wake())
 

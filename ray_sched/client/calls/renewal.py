@@ -10,11 +10,11 @@ store is back (`scheduler/function_catalog.py`).
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -36,7 +36,7 @@ class RegisteredCode:
         """The functions of each DAG."""
         self._bodies: dict[str, bytes] = parent._bodies if parent else {}
         self._bytes = sum(map(len, self._bodies.values()))
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def add(self, name: str, body: bytes) -> None:
         with self._lock:
@@ -67,7 +67,7 @@ class Renewals:
         """The serialized `SetLimit`s of this client, by name."""
         self.code: RegisteredCode = RegisteredCode(parent.code if parent else None)
         self._at = 0.0
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def begin(self, called_at: float) -> None:
         """Start a renewal: a call sent at `called_at` has failed, because its function or DAG is unknown."""

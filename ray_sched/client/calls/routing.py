@@ -22,6 +22,7 @@ from concurrent.futures import CancelledError, ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
+from ray_sched.basics.locks import new_reentrant_lock
 from ray_sched.client.calls.call_maker import CallMaker
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.pending_call import PendingCall
@@ -57,7 +58,7 @@ class Router:
         self._client = client
         self._of_apps: set[str] = set()
         """The functions and DAGs whose calls a member has refused."""
-        self._lock = threading.RLock()
+        self._lock = new_reentrant_lock()
         self._is_closed = False
         self._ended: list[Calls] = []
         """The sessions of lost schedulers, while they are in use."""

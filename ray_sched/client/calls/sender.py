@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.client.calls.answer_stream import CONFIRM_S
 from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.pending_block import PendingBlock
@@ -86,10 +87,10 @@ class Sender:
         self.large_arguments = large_arguments
         self._offers: dict[PendingCall, int] = {}
         """The calls of `_hand_over` that have no reply, each with the `sends` of its latest request."""
-        self._is_watching = threading.Lock()
+        self._is_watching = new_lock()
         self._awaiting_code: dict[str, list[PendingCall]] = {}
         """The calls that wait for `_send_code`, by the name of the missing code."""
-        self._code_lock = threading.Lock()
+        self._code_lock = new_lock()
 
     def send(self, call: PendingCall) -> None:
         """Send a call, unless it was cancelled. Raises NotRunningError."""

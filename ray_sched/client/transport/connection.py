@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.blobs.shared_memory import is_near
 from ray_sched.client.mocked_clocks import real_monotonic
 from ray_sched.client.transport.addresses import GroupAddress
@@ -152,7 +153,7 @@ class Connection:
         self._ports = self._sockets.ports
         self._readiness = self._sockets.readiness
         self._wake = self._sockets.waker
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         """Guards the sockets, the requests and the timers. No callback runs while it is held."""
         self._requests: dict[int, _Request] = {}
         self._numbers = itertools.count(1)
@@ -168,10 +169,10 @@ class Connection:
         self.is_closed = False
         self._results_read: deque[list[bytes]] = deque()
         """Messages that the subscribers have not got yet."""
-        self._delivering = threading.Lock()
+        self._delivering = new_lock()
         self._thread_state = _CallbackState()
         self._pid = os.getpid()
-        self._reader_lock = threading.Lock()
+        self._reader_lock = new_lock()
         """Held by a thread that receives while it waits. Then the connection's own thread does not receive.
         """
         self._own_epoll: select.epoll | None = None

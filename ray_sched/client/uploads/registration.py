@@ -17,13 +17,13 @@ import logging
 import math
 import os
 import sys
-import threading
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from types import FunctionType
 from typing import Any, Final
 
+from ray_sched.basics.locks import new_lock, new_reentrant_lock
 from ray_sched.client.calls.pending_block import CallTarget
 from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.session import RENEW_S, Session
@@ -178,7 +178,7 @@ class Registration:
         self._renewal = 0
         """`Renewals.number` when it was registered."""
         self._is_pickling = False
-        self._lock = threading.RLock()
+        self._lock = new_reentrant_lock()
 
     def for_call(self) -> tuple[str, bytes]:
         """Return the function's name, and its body unless it is registered. Raises as `register` does."""
@@ -390,7 +390,7 @@ class LatestFunctions:
         self._latest: OrderedDict[Any, tuple[Any, Captured, int]] = OrderedDict()
         """Each remote function, what it refers to, and how many bytes its data takes."""
         self._bytes = 0
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def of(self, function: Any) -> Any:
         try:

@@ -7,10 +7,10 @@ got the same bytes for another call.
 from __future__ import annotations
 
 import contextlib
-import threading
 import weakref
 from typing import Any, Final, Literal
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.blobs.transfers import BlobServer
@@ -50,7 +50,7 @@ class ArgumentFiles:
         self.origin = ""
         """Where executors on other machines find the files; empty until there is a large value."""
         self._server: BlobServer | None = None
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._sources: dict[str, weakref.ref[Any] | None] = {}
         """The source objects of the latest files that executors have requested, by the hash of a sample."""
 

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
+from ray_sched.basics.locks import new_lock, new_reentrant_lock
 from ray_sched.blobs import own_files
 from ray_sched.blobs.own_files import IN_PARTS, STORED_BYTES, OwnFile
 from ray_sched.blobs.shared_files import LARGE_BYTES
@@ -77,12 +77,12 @@ class LargeArguments:
         self._is_leaving = self._avoids_store = False
         self.numbers = itertools.count()
         """For store keys. Sessions share them: a scheduler removes the keys of a call that it returns."""
-        self._moving = threading.RLock()
+        self._moving = new_reentrant_lock()
         self._thread = ThreadPoolExecutor(1, "arguments")
         self.shared: SharedValues | None = None
         self._latest: list[OwnFile] = []
         self._latest_until = 0.0
-        self._has_timer = threading.Lock()
+        self._has_timer = new_lock()
 
     def reuse_with(self, shared: SharedValues) -> None:
         """Let calls share equal parts of their large arguments. In the store, `shared` manages them."""

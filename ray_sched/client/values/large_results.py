@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
+from ray_sched.basics.locks import new_lock
 from ray_sched.basics.sleeping import sleep
 from ray_sched.blobs.reader import NowhereError, Reader, Ref, Store, at_result_key, no_store
 from ray_sched.blobs.result_folder import ResultFolder
@@ -75,7 +76,7 @@ class LargeResults:
         self._caller = channel.caller
         self._confirm = channel.answers.confirm
         self._pid = os.getpid()
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._fetcher = Fetcher(None)
         self._folders: dict[str, ResultFolder] = {}
         """The result folders of this machine. They outlive the group while this process locks them."""
