@@ -71,7 +71,7 @@ OTHER_VERSION: Final = (
     "; it was pickled by another version of Python or cloudpickle: add a Cloudburst executor, or register "
     "it again with Python {}.{} and cloudpickle 2 or later"
 ).format(*sys.version_info)
-_SIGNS_OF_OTHER_VERSION: Final = "on <module 'cloudpickle", "TypeError: code()", "TypeError: code expected"
+_SIGNS_OF_OTHER_VERSION: Final = "module 'cloudpickle", "TypeError: code()", "TypeError: code expected"
 """The errors of a pickle that names a part of an old cloudpickle, or has the code of another Python."""
 
 
