@@ -10,6 +10,7 @@ import ray_sched
 from ray_sched.client.client import Client
 from tests.apps.shop import SCRIPTS, Project, RunningGroup
 from tests.commands import PATIENCE_S
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -63,6 +64,7 @@ def test_a_task_has_the_retries_of_the_live_release_however_it_is_started(
         client.run_now(schedule=name)
     run(project, "-c", start + "fail.enqueue('enqueue')")
     client.function(FAIL).enqueue("name")
+    eventually(lambda: len([*client.jobs(function=FAIL)]) == 5)  # a busy group leaves the task to a sweep
     errors = {str(client.future(job.id).exception()) for job in client.jobs(function=FAIL)}
     assert errors == {f"{way} 4" for way in ("declared", "python", "command", "enqueue", "name")}
     assert str(client.function(FAIL)("call").exception()) == "call 4"

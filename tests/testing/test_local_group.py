@@ -5,19 +5,19 @@ from __future__ import annotations
 import gc
 import inspect
 import logging
-import multiprocessing
 import os
 import pydoc
 import resource
 import runpy
 import signal
+import subprocess
 import sys
 import threading
 import time
 import uuid
 import weakref
 from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -446,12 +446,22 @@ def test_enqueued_warns_if_a_later_group_gets_the_jobs(group: TestGroup) -> None
         assert group.enqueued() == []
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+FORKED_POOL = """
+import multiprocessing, sys
+from concurrent.futures import ProcessPoolExecutor
+import ray_sched
+from ray_sched.testing import local_group
+
+with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+    for _ in range(2):
+        with local_group({"host": sys.argv[1], "kvs.path": "store"}), ray_sched.connect() as client:
+            assert pool.submit(abs, -2).result() == client.submit(abs, -2).result() == 2
+"""
+
+
 def test_a_forked_pool_may_outlive_a_group(ip: str, tmp_path: Path) -> None:
-    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
-        for _ in range(2):
-            with local_group({"host": ip, "kvs.path": str(tmp_path / "store")}):
-                assert pool.submit(abs, -2).result(WAIT_S) == tasks.double(1).result(WAIT_S) == 2
+    """In a new process, because Ray may crash in a fork of this one if an earlier test has used it."""
+    subprocess.run([sys.executable, "-c", FORKED_POOL, ip], cwd=tmp_path, check=True, timeout=2 * WAIT_S)
 
 
 def process_state() -> list[Any]:
