@@ -13,6 +13,7 @@
 #   make test-cluster    run `ray up` on simulated machines, and reboot them (QUICK=1 for a subset)
 #   make test-lowest     run the version-sensitive tests on the wheel, with the lowest Python and dependencies
 #   make test-latest     the same with the newest Python and dependencies (UNBOUNDED=1: beyond our upper bounds)
+#   make test-stores     run the functions and jobs in the stores of all releases, with their Python 3.11
 #   make test-released   run the black-box tests and examples of the last release on this code
 #
 # Searches and measurements:
@@ -27,7 +28,7 @@
 #   make lock            write the newest versions that pyproject.toml allows into requirements/
 #   make proto           generate the modules of ray_sched/wire
 #   make reference       generate the tables of options, settings, commands, metrics and errors in docs/
-#   make page            build the web page from web/ (needs Node.js)
+#   make page            build the web page from web/ (needs Node.js 26)
 #   make prepare         install the environments of CI in advance
 #   make clean           remove everything that these commands created
 
@@ -35,7 +36,7 @@ include requirements/install.mk
 
 .DEFAULT_GOAL := check
 .PHONY: demo check test test-quick nightly test-local test-metrics test-deploy test-cluster test-lowest test-latest \
-	test-released faults fuzz bench bench-released docs build lock proto reference page prepare clean
+	test-stores test-released faults fuzz bench bench-released docs build lock proto reference page prepare clean
 
 demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py
@@ -155,6 +156,9 @@ ifdef UNBOUNDED
 endif
 	$(call pip,$(LATEST_VENV),freeze) | xargs
 	$(call test-versions,$(LATEST_VENV))
+
+test-stores: $(WHEEL)/.built
+	$(MAKE) --no-print-directory test-latest LATEST_PYTHON=$(OLDER_PYTHON) ARGS=tests/released/test_stores.py
 
 test-released: $(VENV)/.installed-dev $(PACKAGES)/.installed
 	$(BIN)/python -m tests.released $(if $(RELEASE),--release $(RELEASE)) $(PLUGINS) -n $(JOBS) $(ARGS)

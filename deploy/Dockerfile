@@ -1,5 +1,7 @@
 # The image for Docker and Kubernetes:  docker build -f deploy/Dockerfile -t ray-sched .
-FROM python:3.11-slim-bookworm
+# Clients and the functions in an existing store need the same version: --build-arg PYTHON=3.11
+ARG PYTHON=3.14
+FROM python:${PYTHON}-slim
 RUN useradd --create-home --uid 1000 --gid users ray && install -d -o ray -g users /store /keys
 WORKDIR /home/ray
 COPY requirements/cluster.txt install/

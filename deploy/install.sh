@@ -13,6 +13,8 @@ link=~/venv
 environments=~/.ray-sched-venvs
 
 install() { "$new/bin/python" -I -m pip --quiet --disable-pip-version-check install "$@"; }
+# Ray has no build for Python 3.15.
+system_python() { python3 -c 'import sys; print("python3" if sys.version_info < (3, 15) else "python3.14")'; }
 find_built() { grep -lsxF "$wanted" "$environments"/*/installed | sed 's|/installed$||;q'; }
 
 remove_unused() {
@@ -36,7 +38,7 @@ build() {
     new=$(mktemp -d "$environments/XXXXXX")
     trap 'rm -rf "$new"; echo "The installation has failed on $(uname -n). Its node is unchanged." >&2' EXIT
     echo "Installing the packages into $new ..."
-    if "$current/bin/python" -I -c 'import pip' 2>/dev/null; then copy_current; else python3 -m venv "$new"; fi
+    if "$current/bin/python" -I -c 'import pip' 2>/dev/null; then copy_current; else "$(system_python)" -m venv "$new"; fi
     install --require-hashes -r requirements/cluster.txt
     sed -n 's/^\([a-z].*\) \\$/\1/p' requirements/cluster.txt >"$new/pins.txt"
     install --constraint "$new/pins.txt" -r deploy/app-requirements.txt || {

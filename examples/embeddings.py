@@ -36,7 +36,7 @@ def embed(texts: list[str]) -> list[list[float]]:
     ids, mask = np.array([each.ids for each in encoded]), np.array([each.attention_mask for each in encoded])
     tokens = session.run(None, {"input_ids": ids, "attention_mask": mask, "token_type_ids": 0 * ids})[0]
     sums = (tokens * mask[:, :, None]).sum(axis=1)
-    vectors: list[list[float]] = (sums / np.linalg.norm(sums, axis=1, keepdims=True)).tolist()
+    vectors: list[list[float]] = (sums / (sums**2).sum(axis=1, keepdims=True) ** 0.5).tolist()
     return vectors
 
 

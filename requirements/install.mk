@@ -6,7 +6,9 @@ unexport PYTHONDONTWRITEBYTECODE
 # Do not suggest upgrading pip.
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
-PYTHON ?= python3
+# The project's version. Ray has no build for a newer one.
+PYTHON_VERSION := $(file < .python-version)
+PYTHON ?= $(shell .ci/find-python $(PYTHON_VERSION))
 VENV ?= .venv
 BIN := $(VENV)/bin
 
@@ -25,6 +27,9 @@ install-project = $(call pip,$(1),install $(PROJECT))
 # These libraries are over half of Ray's code. Nothing here imports them, so they get no bytecode.
 NOT_COMPILED := site-packages/ray/(air|data|llm|rllib|serve|train|tune)/
 
+# The version of the bytecode in tests/released/stores. Ray 2.53, the last with a local mode, has a build for it.
+OLDER_PYTHON := 3.11
+
 LOCAL_VENV := .venv-local-mode
 METRICS_VENV := .venv-metrics
 
@@ -42,7 +47,7 @@ PACKAGES := build/packages
 
 LOWEST_PYTHON := 3.10
 LOWEST_VENV := .venv-lowest
-LATEST_PYTHON := 3.14
+LATEST_PYTHON := $(PYTHON_VERSION)
 LATEST_VENV := .venv-latest-$(LATEST_PYTHON)
 
 SOURCES := pyproject.toml README.md $(shell find ray_sched -type f -not -name '*.pyc')
@@ -64,9 +69,9 @@ $(addsuffix /bin/python,$(LOCAL_VENV) $(LOWEST_VENV) $(LATEST_VENV)): %/bin/pyth
 
 # Some systems have Python without `ensurepip`.
 %/bin/python:
-	$(PYTHON) -m venv $* 2>/dev/null || { \
-		$(PYTHON) -m venv --clear --without-pip $* && \
-		$(PYTHON) -m pip --python $@ install --quiet pip; }
+	python="$(PYTHON)" && $$python -m venv $* 2>/dev/null || { \
+		$$python -m venv --clear --without-pip $* && \
+		$$python -m pip --python $@ install --quiet pip; }
 
 # $(call install-early,PACKAGE) installs one package of requirements/dev.txt.
 install-early = sed -n '/^$(1)==/,/[^\]$$/p' requirements/dev.txt | \
@@ -103,6 +108,7 @@ $(LOCAL_VENV)/.installed: requirements/local-mode.txt pyproject.toml | $(LOCAL_V
 	$(call install-project,$(LOCAL_VENV))
 	@touch $@
 
+$(LOCAL_VENV)/bin/python: PYTHON = $(shell .ci/find-python $(OLDER_PYTHON) $(UV))
 $(LOWEST_VENV)/bin/python: PYTHON = $(shell .ci/find-python $(LOWEST_PYTHON) $(UV))
 $(LATEST_VENV)/bin/python: PYTHON = $(shell .ci/find-python $(LATEST_PYTHON) $(UV))
 

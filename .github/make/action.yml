@@ -1,10 +1,7 @@
 name: make
-description: Runs targets of the Makefile with one version of Python.
+description: Runs targets of the Makefile.
 
 inputs:
-  python:
-    description: The version of Python.
-    required: true
   target:
     description: The arguments of make.
     required: true
@@ -15,9 +12,12 @@ inputs:
 runs:
   using: composite
   steps:
-    - uses: actions/setup-python@v5
+    - uses: actions/setup-python@v6
       with:
-        python-version: ${{ inputs.python }}
+        python-version-file: .python-version
+    - uses: actions/setup-node@v6
+      with:
+        node-version-file: web/package.json
     - if: inputs.as_root != 'true'
       shell: bash
       run: make ${{ inputs.target }}

@@ -19,25 +19,24 @@ concurrency:
 jobs:
   make:
     if: github.event_name != 'schedule'
-    name: make ${{ matrix.target }} (${{ matrix.python }})
+    name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", target: check demo test }
-          - { python: "3.11", target: 'test test-metrics MARKS="slow and not nightly"', as_root: true }
-          - { python: "3.11", target: test-deploy test-cluster QUICK=1, as_root: true }
-          - { python: "3.10", target: test-lowest }
-          - { python: "3.12", target: test-latest LATEST_PYTHON=3.12 }
-          - { python: "3.13", target: test-latest LATEST_PYTHON=3.13 }
-          - { python: "3.14", target: test-latest }
+          - { target: check demo test }
+          - { target: 'test test-metrics MARKS="slow and not nightly"', as_root: true }
+          - { target: test-deploy test-cluster QUICK=1, as_root: true }
+          - { target: test-lowest test-stores }
+          - { target: test-latest LATEST_PYTHON=3.12 }
+          - { target: test-latest LATEST_PYTHON=3.13 }
+          - { target: test-latest }
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: ./.github/make
         with:
-          python: ${{ matrix.python }}
           target: ${{ matrix.target }}
           as_root: ${{ matrix.as_root }}
 
@@ -46,11 +45,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # test-released reads the last release
       - uses: ./.github/make
         with:
-          python: "3.11"
           target: nightly
           as_root: true

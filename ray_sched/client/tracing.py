@@ -327,7 +327,7 @@ def _made_check(assumption: tuple[Any, ...]) -> Any:
 def _made_step(content: tuple[Any, ...]) -> Any:
     calls, positions, used_again, returned = content
     inputs, first_upstream = tuple(f"argument {position}" for position in positions), len(positions)
-    steps = tuple((*call, _keys_of(call[3], used_again)) for call in calls)
+    steps: tuple[Any, ...] = tuple((*call, _keys_of(call[3], used_again)) for call in calls)
 
     def ray_sched_step(library: object, *given: Any) -> Any:
         results: dict[Any, Any] = dict(zip(inputs, given, strict=False)) if inputs else {}

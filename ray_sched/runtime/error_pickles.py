@@ -68,7 +68,8 @@ def _taken_apart(error: BaseException) -> tuple[Any, tuple[Any, ...], Any, Facto
         if getattr(reduce, "__module__", "") == "tblib.pickling_support":  # Dask sets it for all errors
             reduce = None
         reduced: Any = reduce(error) if reduce else kind.__reduce_ex__(error, PROTOCOL)
-        make, args, state = (*reduced, None)[:3]
+        parts: Any = (*reduced, None)[:3]
+        make, args, state = parts
         args = tuple(kind if each is type(error) else each for each in args)
     except Exception:
         return kind, error.args, _fields(error) | vars(error), None

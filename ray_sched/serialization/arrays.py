@@ -264,6 +264,7 @@ def _open_writable(
     import numpy
 
     file = File(path, identity)
+    whole: Any
     try:
         with open(open_same(file, os.O_RDWR), "r+b") as opened:
             if (whole := _for_writing.get(file)) is None or len(whole) < size:

@@ -28,13 +28,13 @@ from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S
 
 MEASURED = {
-    "call": {"client": 2249, "ingress": 3743, "executor": 3071},
-    "chain": {"client": 2628, "ingress": 3843, "executor": 5417},
-    "job": {"client": 4177, "ingress": 6109, "executor": 3325},
+    "call": {"client": 2328, "ingress": 3761, "executor": 3176},
+    "chain": {"client": 2517, "ingress": 3908, "executor": 5620},
+    "job": {"client": 4093, "ingress": 6223, "executor": 3443},
 }
 """The instructions for one call, when calls come one after the other."""
 HEADROOM = 1.03
-PYTHON = (3, 11)
+PYTHON = (3, 14)
 """The Python of the locked environment. Other versions compile to other instructions."""
 CALLS = 25
 IDLE_S = 0.015
@@ -87,6 +87,7 @@ class Instructions:
             return count
 
         def enter(frame, event, argument):
+            frame.f_trace = count  # first, or the first run of a function is not counted
             frame.f_trace_opcodes = True
             frame.f_trace_lines = False
             return count

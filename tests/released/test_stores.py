@@ -36,7 +36,9 @@ TIMES = {
     "jobs": ["accepted_at", "due_at", "started_at", "ended_at", "expires_at"],
 }
 
-runs_bytecode = pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the stores have bytecode of 3.11")
+runs_bytecode = pytest.mark.skipif(
+    sys.version_info[:2] != (3, 11), reason="the stores have bytecode of 3.11: run `make test-stores`"
+)
 
 
 class Opened(NamedTuple):

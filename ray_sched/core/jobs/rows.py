@@ -149,6 +149,5 @@ def listed_job(row: Row) -> jobs_pb2.Job:
     fields = {
         name: getattr(row, name) for name in jobs_pb2.Job.DESCRIPTOR.fields_by_name if name in row._fields
     }
-    return jobs_pb2.Job(
-        **fields | {"traceback": error.traceback, "arguments": error.arguments, "prints": error.prints}
-    )
+    fields.update(traceback=error.traceback, arguments=error.arguments, prints=error.prints)
+    return jobs_pb2.Job(**fields)

@@ -24,7 +24,8 @@ from ray_sched.cli.node.aws_volume import BLANK_TAG, StoreVolume, VolumeError
 from tests.deploy.cluster.machines import Machine, skip_unless_possible
 from tests.deploy.played.containers import ROOT, Network
 
-pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # Ray leaves files open
+# Ray leaves files open, and uses a deprecated function.
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore:datetime.datetime.utcnow")
 
 
 class Aws:

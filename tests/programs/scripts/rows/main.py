@@ -20,7 +20,9 @@ table = None
 
 
 def in_pool(function, *arguments, **options):
-    with ProcessPoolExecutor(1, multiprocessing.get_context("fork"), **options) as pool:
+    fork = multiprocessing.get_context("fork")
+    with warnings.catch_warnings(), ProcessPoolExecutor(1, fork, **options) as pool:
+        warnings.filterwarnings("ignore", ".*multi-threaded", DeprecationWarning)
         return pool.submit(function, *arguments).result()
 
 
