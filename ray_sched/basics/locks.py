@@ -30,12 +30,12 @@ class _Method(property):
 class _Lock:
     """Only `__enter__` is replaced. Ctrl-C could end another method in Python before its first line."""
 
-    __slots__ = ("_lock", "acquire", "locked", "release")
+    __slots__ = ("acquire", "lock", "locked", "release")
     __enter__ = enter
-    __exit__ = _Method(attrgetter("_lock.__exit__"))
+    __exit__ = _Method(attrgetter("lock.__exit__"))
 
     def __init__(self, lock: Any) -> None:
-        self._lock, self.acquire, self.locked, self.release = lock, lock.acquire, lock.locked, lock.release
+        self.lock, self.acquire, self.locked, self.release = lock, lock.acquire, lock.locked, lock.release
 
 
 def _for_with(lock: Any) -> Any:
