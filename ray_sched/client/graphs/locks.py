@@ -33,8 +33,12 @@ def is_instance(obj: Any, module: str, name: str) -> bool:
     return issubclass(type(obj), getattr(sys.modules.get(module), name, ()))
 
 
+def _is_of_threads(obj: Any) -> bool:
+    return type(obj) in _OF_THREADS or xarray_internals.is_own_lock(obj)
+
+
 def is_lock(obj: Any) -> bool:
-    return type(obj) in _OF_THREADS or any(
+    return _is_of_threads(obj) or any(
         is_instance(obj, module, "SerializableLock")
         for module in ("dask.utils", xarray_internals.LOCKS_MODULE)
     )
@@ -51,7 +55,7 @@ def reduce(lock: Any, arguments: Iterable[Any], names: set[str]) -> Any:
     Raises TypeError for a lock of `threading` within another object.
     """
     xarray = sys.modules.get(xarray_internals.LOCKS_MODULE)
-    if type(lock) not in _OF_THREADS:
+    if not _is_of_threads(lock):
         if xarray is None or lock.token not in (xarray.HDF5_LOCK.token, xarray.NETCDFC_LOCK.token):
             names.add(f"dask:{lock.token}")
         return NotImplemented
@@ -64,7 +68,7 @@ def reduce(lock: Any, arguments: Iterable[Any], names: set[str]) -> Any:
             "an object contains a threading lock, and the task would change only a copy of that object: "
             "return the result from the task, or pass the lock as an argument"
         )
-    return _new_lock, (_OF_THREADS[type(lock)],)
+    return (_new_lock, (_OF_THREADS[type(lock)],)) if type(lock) in _OF_THREADS else (type(lock), ())
 
 
 def _new_lock(is_reentrant: bool) -> Any:

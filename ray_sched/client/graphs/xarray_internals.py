@@ -20,6 +20,11 @@ def path_of_manager(manager: Any) -> str:
     return str(manager._args[0]) if manager._args else repr(manager)
 
 
+def is_own_lock(obj: Any) -> bool:
+    """Return whether an object is what newer versions use in place of `threading.RLock`."""
+    return type(obj) is getattr(sys.modules.get(LOCKS_MODULE), "_ReentrantLock", None)
+
+
 def path_of_lock(lock: Any) -> str | None:
     """Return the path of the file that xarray writes under a lock of `threading`. Fallback: None."""
     by_path = getattr(sys.modules.get(LOCKS_MODULE), "_FILE_LOCKS", {})
