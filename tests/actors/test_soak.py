@@ -42,7 +42,8 @@ def count_objects() -> Counter[str]:
         if cache.__module__.startswith("ray_sched.") and cache.cache_info().maxsize:  # it has a limit
             cache.cache_clear()
     gc.collect()
-    classes = (type(each) for each in gc.get_objects())
+    # pyzmq caches an `Event` for each descriptor's number that a monitor has reported.
+    classes = (type(each) for each in gc.get_objects() if type(each) is not zmq.Event)
     found = Counter(cls.__name__ for cls in classes if str(cls.__module__).startswith(("ray_sched.", "zmq.")))
     found["files"] = len(os.listdir("/proc/self/fd"))
     return found
@@ -86,6 +87,12 @@ def test_an_ingress_does_not_grow_as_executors_dags_and_clients_come_and_go(
             ingress.in_loop(lambda now: ingress.loop.calls.learn(learned, now))
             ingress.until(lambda: len(ingress.executors()) == 1 + exists)
 
+        def are_calls_gone() -> bool:
+            """Skip the time for which calls stay after they were given up."""
+            owner = ingress.loop.calls.owner
+            ingress.in_loop(lambda now: owner.results.expire(now + RESTORED_S))
+            return not owner.table.calls
+
         def play(number: int) -> None:
             update(number, exists=True)
             with ingress.context.socket(zmq.REQ) as client:
@@ -96,8 +103,8 @@ def test_an_ingress_does_not_grow_as_executors_dags_and_clients_come_and_go(
                 client.recv()
             ingress.reply(ports.FUNCTION_CALL, cb.FunctionCall(name=f"unknown {number}").SerializeToString())
             update(number, exists=False)
-            # The calls that were given up with that executor stay for this time.
-            ingress.in_loop(lambda now: ingress.loop.calls.owner.results.expire(now + RESTORED_S))
+            if number % ROUNDS == ROUNDS - 1:
+                eventually(are_calls_gone, "the calls of the departed executors are given up")
 
         # No Policy takes the events. The errors of the calls are in the store of this test.
         check_growth(play, "Status", "StatusReceived", "ExecutorBusy", "LWW", "Single", "_Times")
