@@ -66,3 +66,7 @@ reworded:
   "from ray_sched.cluster.launch import ray_cluster\n": "from ray_sched.ray_access import ray_connection as ray_cluster\n"
   "names.actor_name(group.name, names.SCHEDULER), namespace=names.NAMESPACE":
     'f"ray_sched:{group.name}:scheduler", namespace="ray_sched"'
+  # These need a fork, which Python 3.14 no longer uses by default. Since 3.12, it may warn of one.
+  "queue = multiprocessing.Queue()": "multiprocessing = multiprocessing.get_context('fork'); queue = multiprocessing.Queue()"
+  "lock, total = multiprocessing.Lock()": "multiprocessing = __import__('multiprocessing').get_context('fork'); lock, total = multiprocessing.Lock()"
+  "def in_pool(function, *arguments, **options):\n": "def in_pool(function, *arguments, **options):\n    __import__('warnings').filterwarnings('ignore', '.*multi-threaded')\n"
