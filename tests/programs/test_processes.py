@@ -101,8 +101,8 @@ def test_each_start_method_gives_the_result_or_an_error(program: Program, method
     program.copy(SCRIPTS / "processes/start_methods.py")
     refused = "ran" if method == "fork" else "refused"
     assert program.run(METHOD=method).splitlines() == [
-        "changed [1, 2]", "large 2000000", "closure [0, 1, 2]", f"pool {refused}", f"process {refused}",
-        f"after a fork {refused}",
+        "changed [1, 2]", "changed after a fork [1, 2]", "large 2000000", "closure [0, 1, 2]",
+        f"pool {refused}", f"process {refused}", f"after a fork {refused}",
     ]  # fmt: skip
 
 

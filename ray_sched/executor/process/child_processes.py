@@ -20,13 +20,13 @@ import socket
 import sys
 import threading
 from collections import ChainMap
-from collections.abc import MutableMapping
+from collections.abc import MutableMapping, MutableSet
 from functools import partial
 from multiprocessing.context import get_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from types import FrameType, FunctionType
 from typing import Any, ClassVar, Final, NoReturn
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 from ray_sched.serialization.pickler import Pickler
 from ray_sched.wire.process_sockets import visit_sockets
@@ -79,8 +79,8 @@ def _identity(found: socket.socket) -> set[Any]:
 
 _inherited: MutableMapping[int, Any] = WeakValueDictionary()
 """The program's functions and classes at the latest fork, by `id`. The child has inherited them."""
-_pickles: MutableMapping[Any, bytes] = WeakKeyDictionary()
-"""Those of the inherited ones, for a process that is older than the fork or was started otherwise."""
+_unsendable: MutableSet[Any] = WeakSet()
+"""The inherited ones that are too large or cannot be pickled. A pool would try that again for each task."""
 
 
 def _remember(frame: FrameType | None) -> None:
@@ -92,7 +92,7 @@ def _remember(frame: FrameType | None) -> None:
         frame = frame.f_back
     if found:
         _inherited.clear()
-        _pickles.clear()
+        _unsendable.clear()
         _inherited.update(found)
 
 
@@ -117,17 +117,20 @@ def _reduce(pickler: ForkingPickler, value: Any) -> Any:
 
 
 def _small_pickle(value: Any) -> bytes:
-    """Return the pickled function or class; nothing if that is not possible or takes too much memory."""
-    body = _pickles.get(value)
-    if body is None:
-        file = _SmallFile()
-        try:
-            _Pickler(file).dump(value)
-            body = file.getvalue()
-        except Exception:  # for example, it refers to a lock
-            body = b""
-        _pickles[value] = body
-    return body
+    """Return the pickled function or class; nothing if that is not possible or takes too much memory.
+
+    It is for a process that is older than the fork, or was started otherwise. Its variables may have changed
+    since the last task, so it is not cached.
+    """
+    if value in _unsendable:
+        return b""
+    file = _SmallFile()
+    try:
+        _Pickler(file).dump(value)
+    except Exception:  # for example, it refers to a lock
+        _unsendable.add(value)
+        return b""
+    return file.getvalue()
 
 
 def _load(number: int, name: str, body: bytes) -> Any:

@@ -39,6 +39,11 @@ def changed():
     return found
 
 
+def changed_after_a_fork():
+    pooled(read_factor, "fork")
+    return changed()
+
+
 def closure():
     context = multiprocessing.get_context(METHOD)
     queue = context.Queue()
@@ -75,6 +80,7 @@ def with_lock(run):
 
 client = ray_sched.connect()
 print("changed", client.submit(changed).result())
+print("changed after a fork", client.submit(changed_after_a_fork).result())
 print("large", client.submit(pooled, size).result())
 print("closure", client.submit(closure).result())
 for name, run in {"pool": pooled, "process": in_process, "after a fork": after_a_fork}.items():
