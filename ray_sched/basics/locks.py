@@ -38,6 +38,17 @@ class _Lock:
         self.lock, self.acquire, self.locked, self.release = lock, lock.acquire, lock.locked, lock.release
 
 
+class _Condition(threading.Condition):
+    """The methods of the base class are in Python, so Ctrl-C can end them while they have the lock."""
+
+    __enter__: Any = enter
+    __exit__: Any = _Method(attrgetter("lock.__exit__"))
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        super().__init__(self.lock)
+
+
 def _for_with(lock: Any) -> Any:
     return _Lock(lock) if NEEDS_ENTER else lock
 
@@ -50,3 +61,7 @@ def new_lock() -> threading.Lock:
 def new_reentrant_lock() -> threading.RLock:
     lock: threading.RLock = _for_with(threading.RLock())
     return lock
+
+
+def new_condition() -> threading.Condition:
+    return _Condition()

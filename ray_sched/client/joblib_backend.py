@@ -21,6 +21,7 @@ from joblib.parallel import (
     register_parallel_backend,
 )
 
+from ray_sched.basics.locks import new_condition
 from ray_sched.blobs import own_files
 from ray_sched.client.calls.routing import Router
 from ray_sched.client.functions import applying
@@ -154,7 +155,7 @@ class _Loop:
         self._in_flight: set[Future[Any]] = set()
         self._bytes = 0
         self._is_closed = False
-        self._changed = threading.Condition()
+        self._changed = new_condition()
         self._callbacks = queue.SimpleQueue[Callable[[], None] | None]()
         for work in (self._send_all, self._call_back):
             context = contextvars.copy_context()  # it has the depth of the calls

@@ -20,6 +20,7 @@ from typing import Final
 
 from django import db
 
+from ray_sched.basics.locks import new_condition
 from ray_sched.client.transport.presence import at_exit
 from ray_sched.django.jobs import TaskJob
 from ray_sched.runtime import nesting
@@ -55,7 +56,7 @@ class OutboxSender:
     ) -> None:
         self._send = send
         self._delete = delete
-        self._changed = threading.Condition()
+        self._changed = new_condition()
         self._thread: threading.Thread | None = None
         self._unsent: list[TaskJob] = []
         self._added = self._finished = 0

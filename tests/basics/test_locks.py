@@ -7,10 +7,15 @@ from contextlib import ExitStack
 
 import pytest
 
-from ray_sched.basics.locks import new_lock, new_reentrant_lock
+from ray_sched.basics.locks import new_condition, new_lock, new_reentrant_lock
 from ray_sched.client.futures_internals import CompactFuture
 
-MAKERS = {"plain": new_lock, "reentrant": new_reentrant_lock, "future": lambda: CompactFuture()._condition}
+MAKERS = {
+    "plain": new_lock,
+    "reentrant": new_reentrant_lock,
+    "condition": new_condition,
+    "future": lambda: CompactFuture()._condition,
+}
 
 
 def is_free(lock):
