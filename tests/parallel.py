@@ -18,7 +18,7 @@ import pytest
 
 # Rough durations. They only determine the order of the parts.
 TEST_S = 0.1
-MARKED_TEST_S = {"cluster": 2.0, "slow": 5.0}
+MARKED_TEST_S = {"cluster": 2.0, "slow": 5.0, "nightly": 5.0}
 GROUP_START_S = 20.0
 
 
