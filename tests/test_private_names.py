@@ -19,7 +19,7 @@ SINGLE_USERS = {
     "signatures/core_schemas.py": {"_is_protocol", "_types_namespace"},  # typing, pydantic
     "code/process_objects.py": {"_inst", "_rand"},  # random, numpy
     "executor/code/release_finder.py": {"_frozen_importlib_external", "_NamespaceLoader"},  # importlib
-    "executor/process/child_processes.py": {"_extra_reducers"},  # multiprocessing
+    "executor/process/child_scripts.py": {"_extra_reducers"},  # multiprocessing
     "executor/process/environment.py": {"_Environ", "_collections_abc", "_data", "_initializing"},  # os
     "executor/process/leftovers.py": {
         "_cleanup",  # subprocess

@@ -66,6 +66,8 @@ class Version:
     """How many threads of its calls wait for nested calls. These get a new load if it `is_mutable`."""
     after_overlap: Callable[[float], None] | None = None
     """Warns if overlapping calls have left a state that spans modules and script: see `check_overlap`."""
+    values_of_modules: Callable[[], Mapping[str, Any]] = dict
+    """Returns the variables of the program's modules whose sent values differ from those of the import."""
 
     def add_code(self, code: CodeType, namespace: dict[str, Any]) -> None:
         self.namespaces[code] = namespace

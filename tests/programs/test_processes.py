@@ -99,10 +99,29 @@ print(client.submit(task).result(timeout=100))
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_each_start_method_gives_the_result_or_an_error(program: Program, method: str) -> None:
     program.copy(SCRIPTS / "processes/start_methods.py")
-    refused = "ran" if method == "fork" else "refused"
+    refused, exit_code = ("ran", "ran") if method == "fork" else ("refused", 1)
     assert program.run(METHOD=method).splitlines() == [
         "changed [1, 2]", "changed after a fork [1, 2]", "large 2000000", "closure [0, 1, 2]",
-        f"pool {refused}", f"process {refused}", f"after a fork {refused}",
+        f"pool {refused}", f"process {exit_code}", f"after a fork {refused}",
+    ]  # fmt: skip
+
+
+SETTINGS = """
+scale = offset = 0
+class Item: pass
+def scaled(x): return x * scale + offset
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_the_tasks_of_a_pool_share_the_state_of_the_script(program: Program, method: str) -> None:
+    program.copy(SCRIPTS / "processes/initializers.py")
+    program.write({"settings.py": SETTINGS})
+    assert program.run(METHOD=method).splitlines() == [
+        "counted 20000000", "loads 1", "class_of_a_module True", "subclass 2", "by_name [True, True, True]",
+        "beside_a_client (False, 1, -1)",
+        "initialized [(True, 20, 1, 1, 107), (True, 40, 2, 1, 114), "
+        "(True, 20, 1, 1, 107), (True, 40, 1, 1, 114)]",
     ]  # fmt: skip
 
 

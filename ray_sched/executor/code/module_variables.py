@@ -24,6 +24,7 @@ checksums are verified (see `code/changed_code.py`).
 
 from __future__ import annotations
 
+import importlib
 import math
 import sys
 import time
@@ -244,8 +245,13 @@ class ModuleVariables:
         if variables.script_checksums:
             epoch.functions.add(variables)
             version.after_overlap = partial(self._after_overlap, variables)
+        version.values_of_modules = partial(self._sent_values, variables.with_script)
         variables.version, variables.latest_since = version, time.monotonic()
         variables.epoch, epoch.latest = epoch, variables
+
+    def _sent_values(self, with_script: Mapping[str, list[str]]) -> dict[str, Any]:
+        values = {name: each.value for name, each in self._epoch.values.items() if not each.is_imported}
+        return values | {name: _get(Place.parse(name)) for name in chain(*with_script.values())}
 
     def add_to_latest(self, sent: Mapping[str, bytes], before_change: CheckChange) -> None:
         """Set the variables of an old job's argument, beside those of its function."""
@@ -517,6 +523,15 @@ class ModuleVariables:
             f"the program's value of {place} {reason}, and the executor has a different value: pass it as an "
             "argument, or create it in a function with functools.cache"
         )
+
+
+def set_in_new_process(values: Mapping[str, Any]) -> None:
+    """Import the program's modules, and give them the result of `Version.values_of_modules`."""
+    places = [*map(Place.parse, values)]
+    for place in places:
+        importlib.import_module(place.module)
+    for place, value in zip(places, values.values(), strict=True):
+        _put(place, value)
 
 
 def _is_data(holder: Any, name: str, value: Any) -> bool:

@@ -1,0 +1,128 @@
+"""A pool's tasks share the state of the script, with the start method in METHOD."""
+
+import functools
+import multiprocessing
+import os
+import sqlite3
+from concurrent.futures import ProcessPoolExecutor
+
+import joblib
+import settings
+
+import ray_sched
+
+METHOD = os.environ["METHOD"]
+DATA = bytes(2_000_000)
+factor, counter, connection, calls = 1, None, None, []
+settings.scale = 7
+
+
+class Model:
+    weight = 0
+
+    def __init__(self, x):
+        self.value = x * self.weight * factor
+
+
+class Worker(multiprocessing.get_context(METHOD).Process):
+    def run(self):
+        os._exit(len(DATA) // 1_000_000)
+
+
+def begin(given):
+    global factor, connection
+    factor, Model.weight, settings.offset = given, 2, 100
+    connection = sqlite3.connect(":memory:")
+
+
+def work(x):
+    calls.append(x)
+    return Model(x), len(calls), connection.execute("select 1").fetchone()[0], settings.scaled(x)
+
+
+def pool(*arguments, **options):
+    return multiprocessing.get_context(METHOD).Pool(1, *arguments, **options)
+
+
+def initialized():
+    begin(5)  # so this process has a variable that cannot be pickled
+    found = []
+    for most in None, 1:
+        with pool(begin, (10,), maxtasksperchild=most) as started:
+            results = started.map_async(work, [1, 2], 1).get(60)
+        found += [(type(model) is Model, model.value, *rest) for model, *rest in results]
+    return found
+
+
+def take(given):
+    global counter
+    counter = given
+
+
+def count(_):
+    with counter.get_lock():
+        counter.value += len(DATA)
+
+
+def counted():
+    context = multiprocessing.get_context(METHOD)
+    total = context.Value("q", 0)
+    with ProcessPoolExecutor(2, context, take, (total,)) as started:
+        list(started.map(count, range(10)))
+    return total.value
+
+
+@functools.cache
+def load():
+    return os.urandom(8)
+
+
+def loaded(_):
+    return load()
+
+
+def loads():
+    with pool() as started:
+        return len({*started.map_async(loaded, range(5), 1).get(60), started.apply_async(load).get(60)})
+
+
+def is_own_item(item):
+    return isinstance(item, settings.Item)
+
+
+def class_of_a_module():
+    with pool() as started:
+        return started.apply_async(is_own_item, (settings.Item(),)).get(60)
+
+
+def subclass():
+    worker = Worker()
+    worker.start()
+    worker.join()
+    return worker.exitcode
+
+
+def by_name():
+    context = multiprocessing.get_context(METHOD)
+    models = joblib.Parallel(2, backend=context, timeout=60)(map(joblib.delayed(Model), range(3)))
+    return [type(model) is Model for model in models]
+
+
+@ray_sched.function
+def remote(x):
+    return -x
+
+
+def beside_a_client():
+    with pool() as started:
+        return (
+            started.apply_async(is_own_item, (1,)).get(60),
+            client.submit(abs, -1).result(),
+            remote(1).result(),
+        )
+
+
+if __name__ == "__main__":
+    client = ray_sched.connect()
+    for function in counted, loads, class_of_a_module, subclass, by_name, beside_a_client, initialized:
+        print(function.__name__, client.submit(function).result())
