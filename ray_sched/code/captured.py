@@ -33,7 +33,7 @@ from ray_sched.code.byte_code import Path, uses_of
 from ray_sched.code.plain_data import CONSTANTS as CONSTANTS
 from ray_sched.code.plain_data import CONTAINERS, PlainData
 from ray_sched.runtime.served import Served
-from ray_sched.serialization import arrays, own_modules, pickling
+from ray_sched.serialization import arrays, own_modules, pickling, pydantic_internals
 from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickler import Pickler
 from ray_sched.serialization.reference import CloudburstReference
@@ -431,7 +431,7 @@ class _Walker(Pickler):
         elif not kind.__module__.startswith("ray_sched."):  # pickling a DAG would register it
             self._found.append(kind)
             with suppress(Exception):  # the walk continues after a lock or a connection
-                reduce = self.dispatch_table.get(kind)
+                reduce = self.dispatch_table.get(kind) or pydantic_internals.REDUCERS.get(kind.__module__)
                 reduced = reduce(obj) if reduce else obj.__reduce_ex__(5)
                 if not isinstance(reduced, str):
                     return int, (), (*reduced[:3], *[[*(items or ())] for items in reduced[3:5]])

@@ -1,16 +1,20 @@
 """From Python 3.14 on, annotations are evaluated when they are read.
 
-That fails if one of them names what only type checkers import. This module then gives all annotations of the
-function as strings, as `from __future__ import annotations` does.
+That fails if one of them names what only type checkers import. This module then gives that annotation as a
+string, as `from __future__ import annotations` does.
 """
 
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from collections.abc import Callable
+from functools import partial
 from types import FunctionType
-from typing import Any
+from typing import Any, Final, get_args
+
+_NAME: Final = re.compile(r"(?<![.\w])\w+")
 
 if sys.version_info < (3, 14):
 
@@ -26,8 +30,46 @@ if sys.version_info < (3, 14):
     def attributes_as_text(cls: type) -> dict[str, Any]:
         return {}
 
+    LAZY_REDUCERS: dict[type, Callable[[Any], Any]] = {}
+
 else:
-    from annotationlib import Format, annotations_to_string, call_annotate_function, get_annotations
+    from annotationlib import (
+        Format,
+        ForwardRef,
+        annotations_to_string,
+        call_annotate_function,
+        get_annotations,
+    )
+
+    def _reduce_forward_reference(reference: Any) -> Any:
+        """Pickle only the variables that a forward reference names.
+
+        A dataclass keeps one for a type that is defined later, and it has all variables of the script.
+        """
+        text, variables = reference.__forward_arg__, reference.__globals__
+        state = {"__owner__": reference.__owner__, "__extra_names__": reference.__extra_names__}
+        if variables is not None:
+            state["__globals__"] = {
+                name: variables[name] for name in _NAME.findall(text) if name in variables
+            }
+        make = partial(
+            ForwardRef, module=reference.__forward_module__, is_class=reference.__forward_is_class__
+        )
+        return make, (text,), (None, state)
+
+    LAZY_REDUCERS: dict[type, Callable[[Any], Any]] = {ForwardRef: _reduce_forward_reference}
+
+    def _evaluable(read: Callable[[Format], dict[str, Any]]) -> dict[str, Any]:
+        """Return annotations as values, and as strings where they cannot be evaluated."""
+        values = read(Format.FORWARDREF)
+        return {
+            name: text if _has_forward_reference(values[name]) else values[name]
+            for name, text in read(Format.STRING).items()
+        }
+
+    def _has_forward_reference(annotation: Any) -> bool:
+        parts = annotation if type(annotation) is list else get_args(annotation)
+        return type(annotation) is ForwardRef or any(map(_has_forward_reference, parts))
 
     def lazy_attributes(cls: type) -> dict[str, Any]:
         """Return a class's `__annotations__` as an attribute, if cloudpickle would leave them out.
@@ -40,7 +82,7 @@ else:
         try:
             return {"__annotations__": annotate(Format.VALUE)}
         except Exception:
-            return {"__annotations__": call_annotate_function(annotate, Format.STRING, owner=cls)}
+            return {"__annotations__": _evaluable(partial(call_annotate_function, annotate, owner=cls))}
 
     def attributes_as_text(cls: type) -> dict[str, Any]:
         """Return a class's `__annotations__` as an attribute, unevaluated. This does not change the class."""
@@ -68,6 +110,6 @@ else:
             )  # fmt: skip
             for name in "__module__", "__qualname__", "__doc__", "__dict__":
                 setattr(copy, name, getattr(function, name))
-            copy.__annotations__ = get_annotations(function, format=Format.STRING)
+            copy.__annotations__ = _evaluable(lambda format: get_annotations(function, format=format))
             return copy
         return function

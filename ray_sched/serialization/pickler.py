@@ -18,9 +18,9 @@ from typing import Any, ClassVar, Final
 import cloudpickle
 
 from ray_sched.serialization.cloudpickle_internals import ByValuePickler
-from ray_sched.serialization.lazy_annotations import with_readable_annotations
+from ray_sched.serialization.lazy_annotations import LAZY_REDUCERS, with_readable_annotations
 
-REDUCERS: Final[dict[type, Callable[[Any], Any]]] = {}
+REDUCERS: Final[dict[type, Callable[[Any], Any]]] = {**LAZY_REDUCERS}
 """By type: the reducers that take precedence over those of cloudpickle and `copyreg`."""
 _PRIVATE_PATHLIB: Final = "pathlib._local"
 """Python 3.13 defines the path classes in this module, which earlier versions do not have."""

@@ -15,9 +15,10 @@ import importlib
 import io
 import pickle
 import sys
+import typing
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
-from operator import attrgetter, methodcaller
+from operator import attrgetter, getitem, methodcaller
 from types import CodeType, FunctionType, MappingProxyType, ModuleType
 from typing import Any, Final, NamedTuple, NewType
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
@@ -25,7 +26,7 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 import cloudpickle
 
 from ray_sched.errors import OtherPythonError
-from ray_sched.serialization import arrays, cloudpickle_internals, own_modules, reducers
+from ray_sched.serialization import arrays, cloudpickle_internals, own_modules, pydantic_internals, reducers
 from ray_sched.serialization.lazy_annotations import lazy_attributes
 from ray_sched.serialization.pickler import REDUCERS, Pickler
 from ray_sched.serialization.reference import CloudburstReference
@@ -49,6 +50,10 @@ IS_LOCAL: Final = "is_local"
 """A key in the spare argument of cloudpickle's class constructors: the class's name does not identify it."""
 IS_RECEIVED: Final = "is_received"
 """Another key there: the sender has unpickled the class, so the reader may have the original."""
+GENERIC_MODEL: Final = "generic_model"
+"""Another key there: the class and the arguments from which pydantic has made a model such as `Box[int]`."""
+ALIASES: Final = (NewType, getattr(typing, "TypeAliasType", NewType))
+"""The classes of the names that a script gives to types."""
 ENUM_MEMBERS: Final = "members"
 """A key in the part of a class's state that cloudpickle ignores: the attributes of each member of an enum."""
 from_script: Final[WeakSet[FunctionType]] = WeakSet()
@@ -270,6 +275,10 @@ class _WithCode(Pickler):
             return make, (name, *map(self._imported, variables))
         if type(obj) is object and (name := _name_of_sentinel(obj)):
             return _reduce_sentinel(name)
+        if type(obj).__module__ in pydantic_internals.REDUCERS:
+            return pydantic_internals.REDUCERS[type(obj).__module__](obj)
+        if type(obj) in ALIASES and obj.__module__ == "__main__":
+            return _reduce_to_own_alias(obj)
         if not isinstance(obj, (type, FunctionType)):
             return NotImplemented
         if obj.__module__ == "__main__" and is_generic(obj):
@@ -370,6 +379,19 @@ def _name_of_sentinel(sentinel: object) -> str:
     return name
 
 
+def _reduce_to_own_alias(alias: Any) -> Any:
+    """Reduce a script's `NewType` or `type` statement to the reader's own: see `unpickling.own_alias`."""
+    make, arguments, *rest = REDUCERS[type(alias)](alias)
+    module = PickledCall(dict.get, Variable("sys", "modules"), "ray_sched.serialization.unpickling")
+    own = PickledCall(getattr, module, "own_alias", getitem)
+    return own, ({(key := meaning_of(alias)): PickledCall(make, *arguments)}, key), *rest
+
+
+def meaning_of(alias: Any) -> str:
+    """Return the text of the type for which an alias stands."""
+    return repr(alias.__supertype__ if type(alias) is NewType else alias.__value__)
+
+
 def _constructor_arguments(cls: type, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
     """Complete the arguments with which cloudpickle creates a class or an enum."""
     *first, _, _ = arguments
@@ -378,6 +400,7 @@ def _constructor_arguments(cls: type, arguments: tuple[Any, ...]) -> tuple[Any, 
         first[3] = {name: member._value_ for name, member in _members_of(cls).items()}
         marks[reducers.MEMBER_DATA] = reducers.member_data(cls)
     else:
+        marks[GENERIC_MODEL] = pydantic_internals.made_from(cls)
         first[2] = reducers.bases_of(cls, first[2])
         if cls.__qualname__ != cls.__name__:
             first[3]["__qualname__"] = cls.__qualname__  # its module may have a class of this name
@@ -489,11 +512,9 @@ def _reduce_cached_property(member: functools.cached_property[Any]) -> Any:
 
 def _reduce_new_type(new: Any) -> Any:
     """Pickle a script's `NewType` by value. It has no code or state that could change."""
-    return (
-        (NewType, (new.__name__, new.__supertype__), vars(new))
-        if new.__module__ == "__main__"
-        else new.__qualname__
-    )
+    if new.__module__ != "__main__":
+        return new.__qualname__
+    return NewType, (new.__qualname__, new.__supertype__), {"__module__": "__main__"}
 
 
 def _reduce_missing(missing: object) -> Any:

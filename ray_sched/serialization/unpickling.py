@@ -22,11 +22,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, get_args
 from weakref import WeakValueDictionary
 
 from ray_sched.serialization import cloudpickle_internals as internals
-from ray_sched.serialization import pickling, reducers
+from ray_sched.serialization import pickling, pydantic_internals, reducers
 
 _has_sent_class: Final = re.compile(f"{internals.MAKE_SKELETON}(class|enum|of_script)".encode()).search
 _has_code: Final = re.compile(b"CodeType").search
@@ -107,6 +107,18 @@ def whole(parts: Mapping[str, Any], key: str) -> Any:
     return parts[key]
 
 
+def own_alias(sent: Mapping[str, Any], meaning: str) -> Any:
+    """Return the script's type alias with the name and the meaning of a copy. Pickles refer to this."""
+    copy = sent[meaning]
+    if (new := _loading.get()) is not None:
+        new.named.setdefault(copy.__name__, copy)
+        return copy
+    own = pickling.find_in(sys.modules["__main__"], copy.__name__)
+    if (version := running()) is not None:
+        own = version.named.get(copy.__name__)
+    return own if type(own) is type(copy) and pickling.meaning_of(own) == meaning else copy
+
+
 def load(body: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
     """Return the object in a pickle. Raises what unpickling raises. Pickles refer to this function."""
     if len(body) >= 32:
@@ -152,6 +164,8 @@ class _Unpickler(pickle.Unpickler):
         """By identity. A pickle creates a class twice if its base refers to it."""
         self._existing: set[Any] = set()
         """The classes and functions whose sent state is ignored."""
+        self._empty: set[type] = set()
+        """The new classes that do not have their state yet."""
         self._joined: set[FunctionType] = set()
         """The functions that use the variables of the running version."""
 
@@ -239,6 +253,9 @@ class _Unpickler(pickle.Unpickler):
         if identity in self._made:
             return self._made[identity]
         cls = self._existing_class(module, name, identity, marks)
+        generic = marks.get(pickling.GENERIC_MODEL)
+        if cls is None and generic and not self._has_empty_class(generic):
+            cls = generic[0][generic[1]]  # pydantic returns the same class to the program's code
         if cls is not None:
             self._existing.add(cls)
         elif (version := self._new or self._running) is None:
@@ -249,6 +266,10 @@ class _Unpickler(pickle.Unpickler):
             if self._new is None:
                 version.copies[identity] = cls
                 self._count_use()
+        if cls not in self._existing:
+            self._empty.add(cls)
+            if generic:
+                pydantic_internals.register(cls, *generic)
         if self._new is not None:
             self._new.classes[identity] = cls
         if not marks.get(pickling.IS_LOCAL) and (cls not in self._existing or self._new):
@@ -258,6 +279,12 @@ class _Unpickler(pickle.Unpickler):
                 self._add_name(name, cls)
         self._made[identity] = cls
         return cls
+
+    def _has_empty_class(self, annotation: Any) -> bool:
+        if isinstance(annotation, type) and annotation in self._empty:
+            return True
+        parts = annotation if type(annotation) in (tuple, list) else get_args(annotation)
+        return any(map(self._has_empty_class, parts))
 
     def _existing_class(self, module: str, name: str, identity: str, marks: Mapping[str, Any]) -> type | None:
         if self._running is not None and identity in self._running.classes:
@@ -274,6 +301,7 @@ class _Unpickler(pickle.Unpickler):
         return original if named is None or (is_sent_back and original is not None) else named
 
     def _set_class_state(self, set_state: Callable[[type, Any], type], cls: Any, state: Any) -> None:
+        self._empty.discard(cls)
         if cls not in self._existing:
             for name, attributes in state[1].get(pickling.ENUM_MEMBERS, {}).items():
                 vars(cls[name]).update(attributes)
