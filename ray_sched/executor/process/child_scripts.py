@@ -13,6 +13,7 @@ import io
 import os
 import pickle
 import sys
+import warnings
 from collections import ChainMap
 from collections.abc import Callable, Mapping, MutableMapping
 from functools import partial
@@ -20,33 +21,37 @@ from multiprocessing.connection import Connection
 from multiprocessing.context import get_spawning_popen, set_spawning_popen
 from multiprocessing.process import BaseProcess
 from multiprocessing.reduction import ForkingPickler
-from types import FrameType, FunctionType
+from types import CellType, FrameType, FunctionType
 from typing import Any, ClassVar, Final, NoReturn
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from ray_sched.code.captured import is_code
 from ray_sched.executor.code import module_variables
+from ray_sched.runtime import program_warnings
 from ray_sched.serialization import pickling, unpickling
 from ray_sched.serialization.pickler import Pickler
 
 MAX_BYTES: Final = 1_000_000
 """If a process has inherited a function that refers to more data, a task has only its number."""
+_NOT_INHERITED: Final = (
+    "the script's variables cannot be sent to a new process ({!r}), so each of its tasks has its own copy of "
+    "them, and an initializer has no effect: move the functions into a module"
+)
 
 _numbers: Final[MutableMapping[Any, bytes]] = WeakKeyDictionary()
 """They are random, because a later version of a function may get the `id` of an earlier one."""
 _by_number: Final[MutableMapping[bytes, Any]] = WeakValueDictionary()
-_inherited: Final[WeakSet[Any]] = WeakSet()
-"""The definitions that the latest new process has."""
-_unsendable: Final[WeakSet[Any]] = WeakSet()
-"""The inherited ones that are too large or cannot be pickled. A pool would try that again for each task."""
+"""The definitions that this process has inherited, or has passed on."""
+_inherited: MutableMapping[Any, bytes | None] = WeakKeyDictionary()
+"""Those that the latest new process has, each with its `_small_pickle` once a task has needed that."""
 _received: Final[list[Any]] = []
 """In a process that was not forked: its definitions, to keep them alive."""
 _module_values: Final[dict[str, Any]] = {}
 """In such a process: the program's values for the variables of its modules."""
 
 
-def remember() -> None:
-    """Note that a new process inherits the definitions of the running functions."""
+def remember() -> list[Any]:
+    """Return the definitions of the running functions, and note that a new process inherits them."""
     version = unpickling.running()
     found = [*version.named.values()] if version else []
     frame: FrameType | None = sys._getframe()
@@ -54,12 +59,16 @@ def remember() -> None:
         if not _is_importable(frame.f_globals):
             found += frame.f_globals.values()
         frame = frame.f_back
-    if found := [*filter(_needs_code, found)]:
-        _inherited.clear()
-        _unsendable.clear()
-        for each in found:
-            _inherited.add(each)
-            _number_of(each)
+    # A pool's own thread may replace a process while no function runs.
+    definitions = [*dict.fromkeys(filter(_needs_code, found))] or [*_inherited]
+    _set_inherited(definitions)
+    return definitions
+
+
+def _set_inherited(definitions: list[Any]) -> None:
+    global _inherited
+    _by_number.update({_number_of(each): each for each in definitions})
+    _inherited = WeakKeyDictionary(dict.fromkeys(definitions))
 
 
 def _is_importable(names: dict[str, Any]) -> bool:
@@ -73,9 +82,7 @@ def _needs_code(value: Any) -> bool:
 
 
 def _number_of(definition: Any) -> bytes:
-    number = _numbers.setdefault(definition, os.urandom(12))
-    _by_number[number] = definition
-    return number
+    return _numbers.setdefault(definition, os.urandom(12))
 
 
 def _reduce(pickler: ForkingPickler, value: Any) -> Any:
@@ -95,8 +102,7 @@ def _reduce(pickler: ForkingPickler, value: Any) -> Any:
 
 
 def _reduce_process(process: BaseProcess) -> Any:
-    remember()
-    version, definitions = unpickling.running(), [*_inherited]
+    version, definitions = unpickling.running(), remember()
     values = version.values_of_modules() if version else _module_values
     if not definitions and not values:
         return NotImplemented
@@ -104,12 +110,13 @@ def _reduce_process(process: BaseProcess) -> Any:
     set_spawning_popen(None)  # a process gets only the locks and queues in its arguments
     try:
         pickler = _ScriptPickler()
-        body, error = pickler.dumps((definitions, pickler.picklable(values))), ""
-    except Exception as failure:  # the process may not need the script
-        body, error = b"", repr(failure)
+        body = pickler.dumps((definitions, pickler.picklable(values)))
+    except Exception as error:  # the process may not need the script
+        program_warnings.warn(_NOT_INHERITED.format(error))
+        return NotImplemented
     finally:
         set_spawning_popen(popen)
-    inherit = pickling.PickledCall(_inherit, [*map(_number_of, definitions)], body, error)
+    inherit = pickling.PickledCall(_inherit, [*map(_number_of, definitions)], body)
     reduced: Any = process.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
     make, arguments, *rest = reduced
     return _make_process, (inherit, make, arguments), *rest
@@ -120,26 +127,23 @@ def _make_process(inherited: None, make: Callable[..., Any], arguments: tuple[An
     return make(*arguments)
 
 
-def _inherit(numbers: list[bytes], body: bytes, error: str) -> None:
-    if not error:
-        try:
-            definitions, values = unpickling.load(body)
-            module_variables.set_in_new_process(values)
-        except Exception as failure:  # a pool would replace its processes for ever
-            error = repr(failure)
-    if error:
-        reason = f"the script's variables cannot be sent to a new process ({error})"
-        _received.extend(partial(_refuse, reason) for _ in numbers)
-    else:
-        _received.extend(definitions)
-        _module_values.update(values)
-        _inherited.update(definitions)
-        # Some libraries pickle them by name.
-        vars(sys.modules["__main__"]).update(
-            {each.__qualname__: each for each in definitions if each.__qualname__.isidentifier()}
-        )
-    for number, each in zip(numbers, _received, strict=True):
-        _numbers[each], _by_number[number] = number, each
+def _inherit(numbers: list[bytes], body: bytes) -> None:
+    if _received:  # the process refers to another one that has not started
+        return
+    try:
+        definitions, values = unpickling.load(body)
+        module_variables.set_in_new_process(values)
+    except Exception as error:  # a pool would replace its processes for ever
+        warnings.warn(_NOT_INHERITED.format(error), stacklevel=1)
+        return
+    _received.extend(definitions)
+    _module_values.update(values)
+    _numbers.update(zip(definitions, numbers, strict=True))
+    _set_inherited(definitions)
+    # Some libraries pickle them by name.
+    vars(sys.modules["__main__"]).update(
+        {each.__qualname__: each for each in definitions if each.__qualname__.isidentifier()}
+    )
 
 
 class _ScriptPickler(pickling.ByName):
@@ -150,13 +154,15 @@ class _ScriptPickler(pickling.ByName):
         self._can_pickle: dict[int, tuple[Any, bool]] = {}
 
     def picklable(self, variables: Mapping[str, Any]) -> dict[str, Any]:
-        for value in variables.values():
-            if id(value) not in self._can_pickle:
-                self._can_pickle[id(value)] = value, _Probe().can_pickle(value)
-        return {
-            name: value if self._can_pickle[id(value)][1] else pickling.PickledCall(_Unsent, name)
-            for name, value in variables.items()
-        }
+        return {name: self._or_unsent(name, value) for name, value in variables.items()}
+
+    def _or_unsent(self, name: str, value: Any) -> Any:
+        if id(value) not in self._can_pickle:
+            self._can_pickle[id(value)] = value, _Probe().can_pickle(value)
+        return value if self._can_pickle[id(value)][1] else pickling.PickledCall(_Unsent, name)
+
+    def _cell(self, name: str, cell: CellType) -> CellType:
+        return cell if (sent := self._or_unsent(name, cell)) is cell else CellType(sent)
 
     def reducer_override(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
@@ -166,7 +172,8 @@ class _ScriptPickler(pickling.ByName):
             return reduced
         make, arguments, (attributes, state), *rest = reduced
         if not is_class:
-            state = {**state, "__globals__": self.picklable(state["__globals__"])}
+            cells = obj.__closure__ and tuple(map(self._cell, obj.__code__.co_freevars, obj.__closure__))
+            state = {**state, "__globals__": self.picklable(state["__globals__"]), "__closure__": cells}
         return make, arguments, (self.picklable(attributes), state), *rest
 
 
@@ -202,9 +209,13 @@ class _Probe(pickling.ByName):
         return True
 
     def reducer_override(self, obj: Any) -> Any:
-        if issubclass(type(obj), Connection):  # its pickle would have the number of a file of this process
-            raise pickle.PicklingError
+        _refuse_connection(obj)
         return (int, ()) if is_code(obj) and obj is not int else super().reducer_override(obj)
+
+
+def _refuse_connection(obj: Any) -> None:
+    if issubclass(type(obj), Connection):  # its pickle would have the number of a file of this process
+        raise pickle.PicklingError
 
 
 class _Nowhere:
@@ -216,22 +227,17 @@ class _Nowhere:
 
 
 def _reduce_inherited(definition: Any) -> Any:
-    body = _small_pickle(definition) if get_spawning_popen() is None else b""
+    if (body := _inherited.get(definition)) is None:
+        body = _inherited[definition] = _small_pickle(definition)
     return _load, (_number_of(definition), definition.__qualname__, body)
 
 
 def _small_pickle(definition: Any) -> bytes:
-    """Return the pickled function or class; nothing if that is not possible or takes too much memory.
-
-    Its variables may have changed since the last task, so it is not cached.
-    """
-    if definition in _unsendable:
-        return b""
+    """Return the pickled function or class; nothing if that is not possible or takes too much memory."""
     file = _SmallFile()
     try:
-        _TaskPickler(file).dump(definition)
+        _ReusablePickler(file).dump(definition)
     except Exception:  # for example, it refers to a lock
-        _unsendable.add(definition)
         return b""
     return file.getvalue()
 
@@ -239,24 +245,32 @@ def _small_pickle(definition: Any) -> bytes:
 def _load(number: bytes, name: str, body: bytes) -> Any:
     if (found := _by_number.get(number)) is not None:
         return found
-    reason = f"{name} is newer than this process, and refers to large or unpicklable objects"
-    return pickle.loads(body) if body else partial(_refuse, reason)
+    return pickle.loads(body) if body else partial(_refuse, name)
 
 
-def _refuse(reason: str, /, *args: object, **keywords: object) -> NoReturn:
+def _refuse(name: str, /, *args: object, **keywords: object) -> NoReturn:
     """Fail when called. A pool reports that, but waits for ever for a task that it cannot unpickle."""
-    raise pickle.UnpicklingError(f"{reason}: pass these objects as arguments")
+    raise pickle.UnpicklingError(
+        f"this process has not inherited {name}, which refers to large or unpicklable objects: pass them as "
+        "arguments"
+    )
 
 
 _reducers: Final = ForkingPickler._extra_reducers  # type: ignore[attr-defined]
 
 
-class _TaskPickler(Pickler):
-    dispatch_table: ClassVar[Any] = ChainMap(_reducers, Pickler.dispatch_table)
+class _ReusablePickler(Pickler):
+    """Lacks the reducers of `multiprocessing`, which open a file for exactly one reader."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        _refuse_connection(obj)
+        return super().reducer_override(obj)
 
 
-class _WithInherited(_TaskPickler):
+class _WithInherited(Pickler):
     """Pickles a closure or a local class, which then uses the definitions that the process has inherited."""
+
+    dispatch_table: ClassVar[Any] = ChainMap(_reducers, Pickler.dispatch_table)
 
     def reducer_override(self, obj: Any) -> Any:
         is_inherited = _needs_code(obj) and obj in _inherited

@@ -108,6 +108,29 @@ def by_name():
     return [type(model) is Model for model in models]
 
 
+def changed_closure():
+    def scaled(x):
+        return x * scale
+
+    found = []
+    for each in 1, 2:
+        with pool() as started:
+            scale = each
+            found.append(started.apply_async(scaled, (10,)).get(60))
+    return found
+
+
+class UnloadableError(Exception):
+    def __init__(self, first, second):
+        super().__init__(first)
+
+
+def beside_an_unloadable_value():
+    calls.append(UnloadableError(1, 2))
+    with pool() as started:
+        return started.apply_async(is_own_item, (1,)).get(60)
+
+
 @ray_sched.function
 def remote(x):
     return -x
@@ -124,5 +147,8 @@ def beside_a_client():
 
 if __name__ == "__main__":
     client = ray_sched.connect()
-    for function in counted, loads, class_of_a_module, subclass, by_name, beside_a_client, initialized:
+    for function in (
+        counted, loads, class_of_a_module, subclass, by_name, changed_closure, beside_an_unloadable_value,
+        beside_a_client, initialized,
+    ):  # fmt: skip
         print(function.__name__, client.submit(function).result())
