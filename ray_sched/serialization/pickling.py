@@ -204,8 +204,8 @@ class Variable(NamedTuple):
 class PickledCall:
     """Its pickle loads as the result of a call. Cloudburst executors can load it, too."""
 
-    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
-        self._reduced = function, arguments
+    def __init__(self, function: Callable[..., Any], *arguments: Any, state: Any = None) -> None:
+        self._reduced = function, arguments, state
 
     def __reduce__(self) -> Any:
         return self._reduced
@@ -382,9 +382,10 @@ def _name_of_sentinel(sentinel: object) -> str:
 def _reduce_to_own_alias(alias: Any) -> Any:
     """Reduce a script's `NewType` or `type` statement to the reader's own: see `unpickling.own_alias`."""
     make, arguments, *rest = REDUCERS[type(alias)](alias)
+    copy = PickledCall(make, *arguments, state=rest.pop() if type(alias) is NewType else None)
     module = PickledCall(dict.get, Variable("sys", "modules"), "ray_sched.serialization.unpickling")
     own = PickledCall(getattr, module, "own_alias", getitem)
-    return own, ({(key := meaning_of(alias)): PickledCall(make, *arguments)}, key), *rest
+    return own, ({(key := meaning_of(alias)): copy}, key), *rest
 
 
 def meaning_of(alias: Any) -> str:
@@ -512,9 +513,11 @@ def _reduce_cached_property(member: functools.cached_property[Any]) -> Any:
 
 def _reduce_new_type(new: Any) -> Any:
     """Pickle a script's `NewType` by value. It has no code or state that could change."""
-    if new.__module__ != "__main__":
-        return new.__qualname__
-    return NewType, (new.__qualname__, new.__supertype__), {"__module__": "__main__"}
+    return (
+        (NewType, (new.__name__, new.__supertype__), vars(new))
+        if new.__module__ == "__main__"
+        else new.__qualname__
+    )
 
 
 def _reduce_missing(missing: object) -> Any:

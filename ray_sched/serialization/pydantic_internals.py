@@ -4,25 +4,45 @@ from __future__ import annotations
 
 import pickle
 import sys
-from typing import Any, Final
+from typing import Annotated, Any, Final, ForwardRef, Literal, get_args, get_origin
 
 _FOR_BUILDING: Final = ("ns_resolver", "config_wrapper")
 
 
 def made_from(cls: type) -> tuple[Any, tuple[Any, ...]] | None:
-    """Return `(Box, (int,))` for the model `Box[int]`; None for other classes."""
+    """Return `(Box, (int,))` for the model `Box[int]`; None for other classes.
+
+    `Box["Item"]` is such another class, because each version of a script has its own `Item`.
+    """
     generic = vars(cls).get("__pydantic_generic_metadata__")
-    return (generic["origin"], generic["args"]) if generic and generic.get("origin") else None
+    if not generic or not generic.get("origin") or any(map(_has_text, generic["args"])):
+        return None
+    return generic["origin"], generic["args"]
+
+
+def _has_text(annotation: Any) -> bool:
+    if (origin := get_origin(annotation)) is None:
+        return isinstance(annotation, (str, ForwardRef))
+    parts = get_args(annotation)[: 1 if origin is Annotated else None]
+    return origin is not Literal and any(map(_has_text, parts))
+
+
+def registered(origin: type, arguments: tuple[Any, ...]) -> type | None:
+    """Return the class that `origin[arguments]` has returned in this process, if any."""
+    found: type | None = _of_generics("get_cached_generic_type_late")(origin, arguments, origin, arguments)
+    return found
 
 
 def register(cls: type, origin: type, arguments: tuple[Any, ...]) -> None:
-    """Let `origin[arguments]` return a class. Raises UnpicklingError if pydantic has no way to do that."""
-    store = getattr(sys.modules.get("pydantic._internal._generics"), "set_cached_generic_type", None)
-    if store is None:
-        raise pickle.UnpicklingError(
-            f"{cls.__name__} refers to itself, and cannot be sent with this pydantic: move it into a module"
-        )
-    store(origin, arguments, cls, origin, arguments)
+    """Let `origin[arguments]` return a class."""
+    _of_generics("set_cached_generic_type")(origin, arguments, cls, origin, arguments)
+
+
+def _of_generics(name: str) -> Any:
+    function = getattr(sys.modules.get("pydantic._internal._generics"), name, None)
+    if function is None:
+        raise pickle.UnpicklingError("ray_sched cannot load a generic model with this version of pydantic")
+    return function
 
 
 def _reduce_validated_call(wrapper: Any) -> Any:

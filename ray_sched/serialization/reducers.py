@@ -180,7 +180,11 @@ def _reduce_alias(alias: Any) -> Any:
             raise PicklingError(
                 f"the generic type alias {alias.__name__} refers to itself: move it into a module"
             )
-        return _generic_alias, (alias.__name__, alias.__module__, alias.__value__, alias.__type_params__)
+        kind: Any = type(alias)
+        make = functools.partial(kind, type_params=alias.__type_params__)
+        variables = {"make": make, "name": alias.__name__, "value": alias.__value__}
+        # An alias takes its module from the code that creates it.
+        return eval, ("make(name, value)", {"__name__": alias.__module__, **variables})
     value: list[Any] = []  # it is filled afterwards, because it may contain the alias
     return _lazy_alias, (alias.__name__, alias.__module__, value), (value, alias.__value__), None, None, _fill
 
@@ -192,12 +196,6 @@ def _refers_to(annotation: Any, alias: Any, seen: set[int]) -> bool:
     parts = [*typing.get_args(annotation), *filter(None, [typing.get_origin(annotation)])]
     parts += [annotation.__value__] if type(annotation) is type(alias) else []
     return any(_refers_to(each, alias, seen) for each in parts)
-
-
-def _generic_alias(name: str, module: str, value: Any, parameters: tuple[Any, ...]) -> Any:
-    """Return an alias with type parameters. It takes its module from the code that creates it."""
-    variables = {"__name__": module, "typing": typing, "name": name, "value": value, "parameters": parameters}
-    return eval("typing.TypeAliasType(name, value, type_params=parameters)", variables)
 
 
 def _lazy_alias(name: str, module: str, value: list[Any]) -> Any:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final, get_args
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from ray_sched.serialization import cloudpickle_internals as internals
@@ -164,8 +164,6 @@ class _Unpickler(pickle.Unpickler):
         """By identity. A pickle creates a class twice if its base refers to it."""
         self._existing: set[Any] = set()
         """The classes and functions whose sent state is ignored."""
-        self._empty: set[type] = set()
-        """The new classes that do not have their state yet."""
         self._joined: set[FunctionType] = set()
         """The functions that use the variables of the running version."""
 
@@ -254,8 +252,8 @@ class _Unpickler(pickle.Unpickler):
             return self._made[identity]
         cls = self._existing_class(module, name, identity, marks)
         generic = marks.get(pickling.GENERIC_MODEL)
-        if cls is None and generic and not self._has_empty_class(generic):
-            cls = generic[0][generic[1]]  # pydantic returns the same class to the program's code
+        if cls is None and generic:
+            cls = pydantic_internals.registered(*generic)
         if cls is not None:
             self._existing.add(cls)
         elif (version := self._new or self._running) is None:
@@ -266,10 +264,8 @@ class _Unpickler(pickle.Unpickler):
             if self._new is None:
                 version.copies[identity] = cls
                 self._count_use()
-        if cls not in self._existing:
-            self._empty.add(cls)
-            if generic:
-                pydantic_internals.register(cls, *generic)
+        if generic and cls not in self._existing:
+            pydantic_internals.register(cls, *generic)
         if self._new is not None:
             self._new.classes[identity] = cls
         if not marks.get(pickling.IS_LOCAL) and (cls not in self._existing or self._new):
@@ -279,12 +275,6 @@ class _Unpickler(pickle.Unpickler):
                 self._add_name(name, cls)
         self._made[identity] = cls
         return cls
-
-    def _has_empty_class(self, annotation: Any) -> bool:
-        if isinstance(annotation, type) and annotation in self._empty:
-            return True
-        parts = annotation if type(annotation) in (tuple, list) else get_args(annotation)
-        return any(map(self._has_empty_class, parts))
 
     def _existing_class(self, module: str, name: str, identity: str, marks: Mapping[str, Any]) -> type | None:
         if self._running is not None and identity in self._running.classes:
@@ -301,7 +291,6 @@ class _Unpickler(pickle.Unpickler):
         return original if named is None or (is_sent_back and original is not None) else named
 
     def _set_class_state(self, set_state: Callable[[type, Any], type], cls: Any, state: Any) -> None:
-        self._empty.discard(cls)
         if cls not in self._existing:
             for name, attributes in state[1].get(pickling.ENUM_MEMBERS, {}).items():
                 vars(cls[name]).update(attributes)

@@ -36,6 +36,11 @@ class Order(pydantic.BaseModel):
 same(lambda: type(Order(parent={"x": {}}).parent) is Box[Order])
 same(lambda: Order(parent=Box[Order](x=Order())))
 """,
+    "a generic model that the program has changed, or whose argument is a string": MODELS + """
+Numbers, Items = Box[int], pydantic.RootModel[list["Item"]]
+Numbers.label = "numbers"
+same(lambda: (Numbers.label, Items([{"n": 1}]).model_dump()))
+""",
     "a function that validates its arguments": MODELS + """
 import threading
 secret, lock, factor = "not for executors", threading.Lock(), 2
@@ -61,7 +66,8 @@ assert secret.encode() not in sent()
     "a NewType": """
 from typing import NewType
 Id = NewType("Id", int)
-same(lambda kind: kind is Id, Id)
+Id.table = "users"
+same(lambda kind: (kind is Id, Id.table), Id)
 assert call(lambda: Id) is Id and call(lambda kind: kind, Id) is Id
 Old, Id = Id, NewType("Id", str)
 same(lambda kind: (kind is Id, kind.__supertype__), Old)

@@ -39,7 +39,7 @@ STORED_NAMES = {
     "runtime.served": "Served _served",
     "serialization.arrays": "_open_writable",
     "serialization.pickling": "_named",
-    "serialization.reducers": "_fill _generic_alias _lazy_alias",
+    "serialization.reducers": "_fill _lazy_alias",
     "serialization.unpickling": "own_alias whole",
 }
 """What released versions have pickled by name, by the module that they have written."""
