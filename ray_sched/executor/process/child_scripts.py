@@ -59,10 +59,10 @@ def remember() -> list[Any]:
         if not _is_importable(frame.f_globals):
             found += frame.f_globals.values()
         frame = frame.f_back
+    if definitions := [*dict.fromkeys(filter(_needs_code, found))]:
+        _set_inherited(definitions)
     # A pool's own thread may replace a process while no function runs.
-    definitions = [*dict.fromkeys(filter(_needs_code, found))] or [*_inherited]
-    _set_inherited(definitions)
-    return definitions
+    return definitions if version else [*_inherited]
 
 
 def _set_inherited(definitions: list[Any]) -> None:
