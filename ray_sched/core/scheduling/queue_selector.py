@@ -123,7 +123,14 @@ class QueueSelector:
         is_for_cloudburst = not resolved.has_settings and self.cloudburst.should_get_dag(
             call, plan, again, now
         )
-        if is_for_cloudburst and self._handover.send_dag(plan, call, now):
+        try:
+            if is_for_cloudburst and self._handover.send_dag(plan, call, now):
+                return None
+        except NoResourcesError:
+            # A call that has waited cannot be refused any more, and a departed executor's pins move, too.
+            if is_new or not 0 < now - call.came_at < NO_EXECUTOR_S:
+                raise
+            self._notices.append(ToDelay(call, now + PIN_DELAY_S, "its functions to be pinned on executors"))
             return None
         restarting = (
             self.cloudburst.in_restart(plan) if is_for_cloudburst or not self._executors.native else ""

@@ -192,6 +192,27 @@ def test_a_dag_waits_for_a_lost_pin_before_it_goes_to_cloudburst_executors() -> 
     assert {executor.tid for executor, _, _ in group.effects.to_cloudburst} == {5}
 
 
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_a_waiting_dag_call_outlasts_the_departure_of_another_holder(comes_back: bool) -> None:
+    group = Group()
+    group.owner.known.traits.update(dict.fromkeys("abc", CLOUDBURST_FUNCTION))
+    group.cloudburst(5, "a", "b")
+    group.cloudburst(6, "c")
+    group.table.restarts(("10.0.0.1", 5), group.now)
+    group.call(CHAIN, "waits")
+    group.table.remove(("10.0.0.1", 6))
+    group.cloudburst(7, "a", "b")
+    group.later(1)
+    assert group.effects.to_cloudburst == [] and not group.calls["waits"].has_ended
+    if comes_back:
+        group.cloudburst(8, "c")
+        group.later(1)
+        assert {executor.tid for executor, _, _ in group.effects.to_cloudburst} == {7, 8}
+    else:
+        group.later(NO_EXECUTOR_S)
+        assert "no executor" in group.error("waits")
+
+
 def test_no_function_of_a_dag_runs_if_a_pin_does_not_come_back() -> None:
     group = mixed_chain()
     group.join(0)
