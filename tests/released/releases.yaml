@@ -66,6 +66,8 @@ reworded:
   "from ray_sched.cluster.launch import ray_cluster\n": "from ray_sched.ray_access import ray_connection as ray_cluster\n"
   "names.actor_name(group.name, names.SCHEDULER), namespace=names.NAMESPACE":
     'f"ray_sched:{group.name}:scheduler", namespace="ray_sched"'
+  # An earlier test may have left an executor for a function with `setup`, which runs no other calls.
+  'executors = page.locator(".tile").count()': "executors = CONFIG.executor.count"
   # These need a fork, which Python 3.14 no longer uses by default. Since 3.12, it may warn of one.
   "queue = multiprocessing.Queue()": "multiprocessing = multiprocessing.get_context('fork'); queue = multiprocessing.Queue()"
   "lock, total = multiprocessing.Lock()": "multiprocessing = __import__('multiprocessing').get_context('fork'); lock, total = multiprocessing.Lock()"

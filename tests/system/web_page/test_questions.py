@@ -138,7 +138,7 @@ def test_the_counts_are_those_of_a_known_load(page: Page, client: Client, tmp_pa
 
     page.get_by_role("link", name="Overview").click()
     expect(figure("Busy executors")).to_have_text("0")
-    executors = page.locator(".tile").count()
+    executors = CONFIG.executor.count  # an earlier test may have left one for a function with `setup`
     calls = [held(str(gate)) for _ in range(executors + 7)]
     try:
         expect(figure("Busy executors")).to_have_text(str(executors))
