@@ -401,7 +401,8 @@ def _constructor_arguments(cls: type, arguments: tuple[Any, ...]) -> tuple[Any, 
         first[3] = {name: member._value_ for name, member in _members_of(cls).items()}
         marks[reducers.MEMBER_DATA] = reducers.member_data(cls)
     else:
-        marks[GENERIC_MODEL] = pydantic_internals.made_from(cls)
+        if not pydantic_internals.may_be_recursive(cls):  # or its arguments would load before it exists
+            marks[GENERIC_MODEL] = pydantic_internals.made_from(cls)
         first[2] = reducers.bases_of(cls, first[2])
         if cls.__qualname__ != cls.__name__:
             first[3]["__qualname__"] = cls.__qualname__  # its module may have a class of this name

@@ -1,4 +1,4 @@
-"""What pickles need of pydantic's private names: for generic models, and for `validate_call`."""
+"""What pickles need of pydantic's private names: for models, and for `validate_call`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,17 @@ import sys
 from typing import Annotated, Any, Final, ForwardRef, Literal, get_args, get_origin
 
 _FOR_BUILDING: Final = ("ns_resolver", "config_wrapper")
+
+
+def without_validators(cls: type) -> type:
+    """Return a class that was just created for a pickle, ready for its state.
+
+    A model is created without its fields. pydantic 2.11 would use that model's validator and serializer in
+    place of those in the pickle, and drop the values of these fields.
+    """
+    for name in vars(cls).keys() & {"__pydantic_validator__", "__pydantic_serializer__"}:
+        type.__delattr__(cls, name)
+    return cls
 
 
 def made_from(cls: type) -> tuple[Any, tuple[Any, ...]] | None:
@@ -18,6 +29,12 @@ def made_from(cls: type) -> tuple[Any, tuple[Any, ...]] | None:
     if not generic or not generic.get("origin") or any(map(_has_text, generic["args"])):
         return None
     return generic["origin"], generic["args"]
+
+
+def may_be_recursive(cls: type) -> bool:
+    """Return whether a model's fields may lead back to it. An incomplete one has no schema yet."""
+    schema = vars(cls).get("__pydantic_core_schema__")
+    return type(schema) is not dict or schema["type"] == "definitions"
 
 
 def _has_text(annotation: Any) -> bool:
@@ -33,9 +50,10 @@ def registered(origin: type, arguments: tuple[Any, ...]) -> type | None:
     return found
 
 
-def register(cls: type, origin: type, arguments: tuple[Any, ...]) -> None:
-    """Let `origin[arguments]` return a class."""
-    _of_generics("set_cached_generic_type")(origin, arguments, cls, origin, arguments)
+def register(cls: type) -> None:
+    """Let `Box[int]` return an unpickled class if it is that model, and the first one."""
+    if (generic := made_from(cls)) and registered(*generic) is None:
+        _of_generics("set_cached_generic_type")(*generic, cls, *generic)
 
 
 def _of_generics(name: str) -> Any:

@@ -20,6 +20,7 @@ import cloudpickle
 from ray_sched.basics.locks import new_reentrant_lock
 from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickler import REDUCERS
+from ray_sched.serialization.pydantic_internals import without_validators
 
 MEMBER_DATA: Final = "data"
 """A key in the spare argument of an enum's constructor: for each member, the arguments of its data type."""
@@ -62,13 +63,13 @@ def make_class(
     resolved = types.resolve_bases(bases)
     with _without_hooks({each for base in resolved for each in base.__mro__ if _is_programs(each)}):
         if not _is_programs(metaclass):
-            return make(metaclass, name, bases, body, *rest)
+            return without_validators(make(metaclass, name, bases, body, *rest))
         installed: Any = next(each for each in metaclass.__mro__ if not _is_programs(each))
         namespace = installed.__prepare__(name, resolved)
         namespace.update(body if resolved is bases else {**body, "__orig_bases__": bases})
         cls: type = installed.__new__(metaclass, name, resolved, namespace)
         installed.__init__(cls, name, resolved, namespace)
-        return cls
+        return without_validators(cls)
 
 
 @contextmanager

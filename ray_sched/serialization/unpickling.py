@@ -264,8 +264,6 @@ class _Unpickler(pickle.Unpickler):
             if self._new is None:
                 version.copies[identity] = cls
                 self._count_use()
-        if generic and cls not in self._existing:
-            pydantic_internals.register(cls, *generic)
         if self._new is not None:
             self._new.classes[identity] = cls
         if not marks.get(pickling.IS_LOCAL) and (cls not in self._existing or self._new):
@@ -295,3 +293,4 @@ class _Unpickler(pickle.Unpickler):
             for name, attributes in state[1].get(pickling.ENUM_MEMBERS, {}).items():
                 vars(cls[name]).update(attributes)
             set_state(cls, state)
+            pydantic_internals.register(cls)

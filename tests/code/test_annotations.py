@@ -16,6 +16,12 @@ class Item(pydantic.BaseModel):
     n: int
 """
 FOR_ALL = {
+    "a model": MODELS + """
+class Larger(Item):
+    item: Item
+same(lambda: repr(Larger(n="1", item={"n": 2})))
+same(lambda larger: larger.model_dump(), Larger(n=1, item=Item(n=2)))
+""",
     "a generic model": MODELS + """
 for kind, value in (int, 1), (Item, Item(n=1)), (list[Item], [Item(n=1)]):
     assert call(lambda box, kind: isinstance(box, Box[kind]), Box[kind](x=value), kind)
@@ -30,16 +36,10 @@ def check(numbers, outer): return isinstance(numbers, Box[int]), type(outer.box)
 same(check, Numbers(x=1), Outer(box={"x": {"n": 1}}))
 same(lambda: Outer(box=Box[Item](x=Item(n=2))))
 """,
-    "a generic model within its argument": MODELS + """
-class Order(pydantic.BaseModel):
-    parent: "Box[Order] | None" = None
-same(lambda: type(Order(parent={"x": {}}).parent) is Box[Order])
-same(lambda: Order(parent=Box[Order](x=Order())))
-""",
     "a generic model that the program has changed, or whose argument is a string": MODELS + """
-Numbers, Items = Box[int], pydantic.RootModel[list["Item"]]
+Numbers, Items = Box[int], Box[list["Item"]]
 Numbers.label = "numbers"
-same(lambda: (Numbers.label, Items([{"n": 1}]).model_dump()))
+same(lambda: (Numbers.label, Items(x=[{"n": 1}]).model_dump()))
 """,
     "a function that validates its arguments": MODELS + """
 import threading
@@ -110,6 +110,19 @@ class Node(pydantic.BaseModel):
 class Leaf(pydantic.BaseModel): pass
 same(lambda: Node(next={"leaf": {}}))
 assert secret.encode() not in sent()
+""",
+    "a generic model within its argument": MODELS + """
+class Order(pydantic.BaseModel):
+    parent: Box[Order] | None = None
+same(lambda: type(Order(parent={"x": {}}).parent) is Box[Order])
+same(lambda: Order(parent=Box[Order](x=Order())))
+class Line(pydantic.BaseModel):
+    basket: "Box[Basket] | None" = None
+class Basket(pydantic.BaseModel):
+    line: Line
+Line.model_rebuild()
+same(lambda: type(Line(basket={"x": {"line": {}}}).basket) is Box[Basket])
+same(lambda: Line(basket=Box[Basket](x=Basket(line=Line()))))
 """,
     "one unknown name": HIDDEN + """
 def handler(count: int, price: Unknown, prices: list[Unknown]): pass
