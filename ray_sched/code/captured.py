@@ -35,7 +35,7 @@ from ray_sched.code.plain_data import CONTAINERS, PlainData
 from ray_sched.runtime.served import Served
 from ray_sched.serialization import arrays, own_modules, pickling, pydantic_internals
 from ray_sched.serialization.own_modules import is_own
-from ray_sched.serialization.pickler import Pickler
+from ray_sched.serialization.pickler import Nowhere, Pickler
 from ray_sched.serialization.reference import CloudburstReference
 
 log = logging.getLogger(__name__)
@@ -292,7 +292,7 @@ class Captured:
     def _visit_class(self, cls: type) -> None:
         self.may_keep_state = True
         self.classes.append(cls)
-        _complete_model(cls)
+        pydantic_internals.complete(cls)
         owner, members = self._owner(pickling.home_of(cls), cls), vars(cls)
         if issubclass(type(pickling.find_in(sys.modules.get(cls.__module__), cls.__qualname__)), type):
             self._define((cls.__module__, cls.__qualname__), cls)  # even if a reload has replaced it
@@ -406,7 +406,7 @@ class _Walker(Pickler):
     """Walks through objects as pickling does, and adds the code in them to a list. It writes nothing."""
 
     def __init__(self, found: list[Any]) -> None:
-        self._file = _Nowhere()
+        self._file = Nowhere()
         self.buffer_sizes = sizes = list[int]()
         """The bytes of each array in the latest walk."""
         super().__init__(self._file, 5, buffer_callback=lambda buffer: sizes.append(buffer.raw().nbytes))
@@ -464,13 +464,6 @@ def _held_by(code: Any) -> list[Any]:
     return [code.function if issubclass(type(code), HasFunction) else code.__wrapped__]
 
 
-class _Nowhere:
-    size = 0
-
-    def write(self, content: Any) -> None:
-        self.size += len(content)
-
-
 def _code_in_descriptor(descriptor: Any) -> list[Any]:
     """Return the functions that a descriptor keeps under any name, also within other descriptors."""
     left, seen = [descriptor], dict[int, Any]()
@@ -497,13 +490,6 @@ def _is_patch(place: Place, member: Any) -> bool:
         and not is_defined_at(place, each)
         for each in functions
     )
-
-
-def _complete_model(cls: Any) -> None:
-    """Resolve the forward references of a pydantic model, as its first use does. Before, no pickle loads."""
-    if vars(cls).get("__pydantic_complete__") is False:
-        with suppress(Exception):
-            cls.model_rebuild(raise_errors=False)
 
 
 def _home_of(function: FunctionType) -> tuple[str, str] | None:

@@ -64,3 +64,12 @@ def dumps(obj: Any) -> bytes:
 def module_of(obj: Any) -> str:
     """Return the name of the module of a class or function, as all versions of Python know it."""
     return "pathlib" if obj.__module__ == _PRIVATE_PATHLIB else str(obj.__module__)
+
+
+class Nowhere:
+    """A file for a pickler that is only to walk through objects. It counts the bytes."""
+
+    size = 0
+
+    def write(self, content: Any) -> None:
+        self.size += len(content)

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-import pickle
 import sys
+from contextlib import suppress
 from typing import Annotated, Any, Final, ForwardRef, Literal, get_args, get_origin
 
 _FOR_BUILDING: Final = ("ns_resolver", "config_wrapper")
+
+
+def complete(cls: Any) -> None:
+    """Resolve the forward references of a model, as its first use does. Before, no pickle loads."""
+    if vars(cls).get("__pydantic_complete__") is False:
+        with suppress(Exception):
+            cls.model_rebuild(raise_errors=False)
 
 
 def without_validators(cls: type) -> type:
@@ -59,7 +66,7 @@ def register(cls: type) -> None:
 def _of_generics(name: str) -> Any:
     function = getattr(sys.modules.get("pydantic._internal._generics"), name, None)
     if function is None:
-        raise pickle.UnpicklingError("ray_sched cannot load a generic model with this version of pydantic")
+        raise ImportError("ray_sched cannot load a generic model with this version of pydantic")
     return function
 
 

@@ -21,7 +21,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.code.captured import CONSTANTS, is_imported
 from ray_sched.serialization import arrays, own_modules
-from ray_sched.serialization.pickler import Pickler
+from ray_sched.serialization.pickler import Nowhere, Pickler
 from ray_sched.serialization.reference import CloudburstReference
 
 SMALL_BYTES: Final = 4096
@@ -91,15 +91,6 @@ class CallableObjects:
         return False
 
 
-class _Counter:
-    """A file that only counts."""
-
-    size = 0
-
-    def write(self, content: Any) -> None:
-        self.size += len(content)
-
-
 def _objects_in(argument: Any) -> tuple[Mapping[int, tuple[int, Any]], bool]:
     """Return a pickler's memo for the argument, and whether it is small and only has built-in types."""
     kind, itself = type(argument), {id(argument): (0, argument)}
@@ -107,7 +98,7 @@ def _objects_in(argument: Any) -> tuple[Mapping[int, tuple[int, Any]], bool]:
         return itself, False
     for make in (_plain_pickler, _AnyPickler):  # the first is faster, but refuses lambdas
         with contextlib.suppress(Exception):  # sending the argument reports the error
-            pickler = make(file := _Counter(), 5, buffer_callback=_leave_out)
+            pickler = make(file := Nowhere(), 5, buffer_callback=_leave_out)
             pickler.dump(argument)
             memo = pickler.memo.copy()
             return memo, file.size < SMALL_BYTES and all([type(each) in _DATA for _, each in memo.values()])

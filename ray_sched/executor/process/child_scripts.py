@@ -29,7 +29,7 @@ from ray_sched.code.captured import is_code
 from ray_sched.executor.code import module_variables
 from ray_sched.runtime import program_warnings
 from ray_sched.serialization import pickling, unpickling
-from ray_sched.serialization.pickler import Pickler
+from ray_sched.serialization.pickler import Nowhere, Pickler
 
 MAX_BYTES: Final = 1_000_000
 """If a process has inherited a function that refers to more data, a task has only its number."""
@@ -199,7 +199,7 @@ class _Probe(pickling.ByName):
     """Pickles a value without the code in it, and keeps nothing."""
 
     def __init__(self) -> None:
-        super().__init__(pickle.HIGHEST_PROTOCOL, lambda buffer: False, _Nowhere())
+        super().__init__(pickle.HIGHEST_PROTOCOL, lambda buffer: False, Nowhere())
 
     def can_pickle(self, value: Any) -> bool:
         try:
@@ -216,11 +216,6 @@ class _Probe(pickling.ByName):
 def _refuse_connection(obj: Any) -> None:
     if issubclass(type(obj), Connection):  # its pickle would have the number of a file of this process
         raise pickle.PicklingError
-
-
-class _Nowhere:
-    def write(self, content: Any) -> None:
-        pass
 
 
 # --- tasks and results ---
