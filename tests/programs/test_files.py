@@ -32,6 +32,33 @@ def beside(): return Path(__file__).with_name("data.csv").read_text()
     assert program.run() == "('1,2', '1,2')\n"
 
 
+def test_calls_of_all_sorts_find_the_folder_that_has_replaced_the_working_directory(program: Program) -> None:
+    program.write({
+        "main.py": CONNECT + """
+import os, pathlib, shutil
+def read(_): return pathlib.Path("data.txt").read_text()
+async def read_later(_): return read(_)
+threaded = client.function(read).options(threads=4)
+sorts = [
+    lambda: [each.result() for each in [client.submit(read, n) for n in range(200)]],
+    lambda: [each.result() for each in [client.submit(read_later, n) for n in range(20)]],
+    lambda: [each.result() for each in [threaded(n) for n in range(20)]],
+    lambda: client.map(read, range(200)),
+]
+folder = pathlib.Path("current").absolute()
+for number, calls in enumerate(sorts * 5):
+    folder.mkdir()
+    os.chdir(folder)
+    (folder / "data.txt").write_text(str(number))
+    assert set(calls()) == {str(number)}
+    shutil.rmtree(folder) if number % 3 else folder.rename(folder.with_name(f"old{number}"))
+os.chdir("/")
+print("all")
+""",
+    })  # fmt: skip
+    assert program.run() == "all\n"
+
+
 def test_a_folder_that_the_executor_does_not_have_is_named(program: Program) -> None:
     program.write({
         "main.py": CONNECT + """

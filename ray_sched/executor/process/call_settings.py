@@ -88,6 +88,14 @@ class CallSettings:
         self._program.counts = ThreadCounts()
         self._libraries.switch(self._program.counts)
 
+    def follow_folder(self) -> None:
+        """Let the calls that have arrived find the folder that has the working directory's path now.
+
+        That is a system call. For each call, it would make tiny ones look longer, and their batches smaller.
+        """
+        if self._libraries is not None and self._program is not self._without_program:
+            call_changes.follow_folder()
+
     def begin_wait(self) -> SavedChanges:
         """Return the object that gets the changes of a waiting call, if another call needs the process."""
         self.of_waiting = self.of_waiting or SavedChanges()
@@ -122,8 +130,6 @@ class CallSettings:
 
     def enter_program(self) -> None:
         """Give the present thread and context the settings of the program, before they run its code."""
-        if self._program is not self._without_program:
-            call_changes.follow_folder()
         self._program.restore_in_context()
         self.enter_thread()
 

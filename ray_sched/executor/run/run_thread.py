@@ -373,6 +373,7 @@ class RunThread:
         if not self.running.all:
             self._reports.utilization.begin(time.monotonic())
         try:
+            self._parts.settings.follow_folder()
             match work:
                 case Run():
                     self._run(work)

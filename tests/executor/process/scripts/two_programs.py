@@ -26,7 +26,8 @@ from ray_sched.executor.code.program_modules import PYTHON, LoadedPrograms
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.wire import cloudburst_pb2 as cb
 
-programs = LoadedPrograms(Path("programs").absolute(), lambda name: b"", CallSettings(owns_process=True))
+call_settings = CallSettings(owns_process=True)
+programs = LoadedPrograms(Path("programs").absolute(), lambda name: b"", call_settings)
 first, second = [
     programs.of(cb.Value(sources=pack(Manifest(os.getcwd(), {}, [name], PYTHON), {}).archive))
     for name in "ab"
@@ -119,10 +120,11 @@ def replaced_folder():
         programs.enter(between)
         folder.mkdir()
         (folder / str(number)).touch()
+        call_settings.follow_folder()
         programs.enter(program)
         assert os.listdir() == [str(number)]
     os.chdir("/")  # as an import or a `setup` may
-    programs.enter(program)
+    call_settings.follow_folder()
     assert os.getcwd() == "/"
 
 
