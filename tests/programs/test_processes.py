@@ -119,7 +119,9 @@ def test_the_tasks_of_a_pool_share_the_state_of_the_script(program: Program, met
     program.write({"settings.py": SETTINGS})
     assert program.run(METHOD=method).splitlines() == [
         "counted 20000000", "loads 1", "class_of_a_module True", "subclass 2", "by_name [True, True, True]",
-        "changed_closure [10, 20]", "beside_an_unloadable_value False", "beside_a_client (False, 1, -1)",
+        "changed_closure [10, 20]", "beside_an_unloadable_value False",
+        "initialized_beside_odd_values [True, True]", "younger_than_its_pool 4",
+        "closure_with_a_connection True", "beside_a_client (False, 1, -1)",
         "initialized [(True, 20, 1, 1, 107), (True, 40, 2, 1, 114), "
         "(True, 20, 1, 1, 107), (True, 40, 1, 1, 114)]",
     ]  # fmt: skip

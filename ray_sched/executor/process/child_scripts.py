@@ -17,6 +17,7 @@ import warnings
 from collections import ChainMap
 from collections.abc import Callable, Mapping, MutableMapping
 from functools import partial
+from multiprocessing import parent_process
 from multiprocessing.connection import Connection
 from multiprocessing.context import get_spawning_popen, set_spawning_popen
 from multiprocessing.process import BaseProcess
@@ -27,15 +28,17 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from ray_sched.code.captured import is_code
 from ray_sched.executor.code import module_variables
-from ray_sched.runtime import program_warnings
 from ray_sched.serialization import pickling, unpickling
 from ray_sched.serialization.pickler import Nowhere, Pickler
 
 MAX_BYTES: Final = 1_000_000
 """If a process has inherited a function that refers to more data, a task has only its number."""
 _NOT_INHERITED: Final = (
-    "the script's variables cannot be sent to a new process ({!r}), so each of its tasks has its own copy of "
-    "them, and an initializer has no effect: move the functions into a module"
+    "the script's variables cannot be sent to a new process ({!r}), so its tasks cannot share them with each "
+    "other or with an initializer: move the functions into a module"
+)
+_TOO_LARGE: Final = (
+    "this process has not inherited {}, which refers to large or unpicklable objects: pass them as arguments"
 )
 
 _numbers: Final[MutableMapping[Any, bytes]] = WeakKeyDictionary()
@@ -48,6 +51,10 @@ _received: Final[list[Any]] = []
 """In a process that was not forked: its definitions, to keep them alive."""
 _module_values: Final[dict[str, Any]] = {}
 """In such a process: the program's values for the variables of its modules."""
+_failure = ""
+"""In such a process: why it has not inherited the script."""
+_has_first_copy = False
+"""Whether it was started with a copy of a definition instead, such as an initializer."""
 
 
 def remember() -> list[Any]:
@@ -111,12 +118,11 @@ def _reduce_process(process: BaseProcess) -> Any:
     try:
         pickler = _ScriptPickler()
         body = pickler.dumps((definitions, pickler.picklable(values)))
+        inherit = pickling.PickledCall(_inherit, [*map(_number_of, definitions)], body)
     except Exception as error:  # the process may not need the script
-        program_warnings.warn(_NOT_INHERITED.format(error))
-        return NotImplemented
+        inherit = pickling.PickledCall(_note_failure, _NOT_INHERITED.format(error))
     finally:
         set_spawning_popen(popen)
-    inherit = pickling.PickledCall(_inherit, [*map(_number_of, definitions)], body)
     reduced: Any = process.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
     make, arguments, *rest = reduced
     return _make_process, (inherit, make, arguments), *rest
@@ -134,7 +140,7 @@ def _inherit(numbers: list[bytes], body: bytes) -> None:
         definitions, values = unpickling.load(body)
         module_variables.set_in_new_process(values)
     except Exception as error:  # a pool would replace its processes for ever
-        warnings.warn(_NOT_INHERITED.format(error), stacklevel=1)
+        _note_failure(_NOT_INHERITED.format(error))
         return
     _received.extend(definitions)
     _module_values.update(values)
@@ -144,6 +150,12 @@ def _inherit(numbers: list[bytes], body: bytes) -> None:
     vars(sys.modules["__main__"]).update(
         {each.__qualname__: each for each in definitions if each.__qualname__.isidentifier()}
     )
+
+
+def _note_failure(reason: str) -> None:
+    global _failure
+    _failure = reason
+    warnings.warn(reason, stacklevel=1)
 
 
 class _ScriptPickler(pickling.ByName):
@@ -238,17 +250,22 @@ def _small_pickle(definition: Any) -> bytes:
 
 
 def _load(number: bytes, name: str, body: bytes) -> Any:
+    global _has_first_copy
     if (found := _by_number.get(number)) is not None:
         return found
-    return pickle.loads(body) if body else partial(_refuse, name)
+    if not body:
+        return partial(_refuse, _TOO_LARGE.format(name))
+    copy = pickle.loads(body)
+    if parent_process() is None:  # this process is still starting
+        _has_first_copy = bool(_failure)
+    elif _has_first_copy and not isinstance(copy, type):  # it would not see what the initializer has set
+        return partial(_refuse, _failure)
+    return copy
 
 
-def _refuse(name: str, /, *args: object, **keywords: object) -> NoReturn:
+def _refuse(reason: str, /, *args: object, **keywords: object) -> NoReturn:
     """Fail when called. A pool reports that, but waits for ever for a task that it cannot unpickle."""
-    raise pickle.UnpicklingError(
-        f"this process has not inherited {name}, which refers to large or unpicklable objects: pass them as "
-        "arguments"
-    )
+    raise pickle.UnpicklingError(reason)
 
 
 _reducers: Final = ForkingPickler._extra_reducers  # type: ignore[attr-defined]

@@ -3,6 +3,7 @@
 import functools
 import multiprocessing
 import os
+import pickle
 import sqlite3
 from concurrent.futures import ProcessPoolExecutor
 
@@ -131,6 +132,55 @@ def beside_an_unloadable_value():
         return started.apply_async(is_own_item, (1,)).get(60)
 
 
+def set_factor(given):
+    global factor
+    factor = given
+
+
+def times_factor(x):
+    return x * factor
+
+
+class PickledOnce:
+    def __reduce__(self):
+        assert not vars(self), "once is enough"
+        self.is_pickled = True
+        return PickledOnce, ()
+
+
+def initialized_beside_odd_values():
+    """Return whether each task has either the right result or an error."""
+    found = []
+    for value in UnloadableError(1, 2), PickledOnce():
+        calls[:] = [value]
+        with pool(set_factor, (10,)) as started:
+            try:
+                found.append(started.apply_async(times_factor, (2,)).get(60) == 20)
+            except pickle.UnpicklingError as error:
+                found.append(METHOD != "fork" and "move the functions into a module" in str(error))
+    return found
+
+
+def younger_than_its_pool():
+    with pool() as started:
+        started.apply_async(abs, (1,)).get(60)
+        step = 3
+
+        def added(x):
+            return x + step + Model(x).value
+
+        return started.apply_async(added, (1,)).get(60)
+
+
+def closure_with_a_connection():
+    opened = sqlite3.connect(":memory:")
+    with pool() as started:
+        try:
+            return started.apply_async(lambda: bool(opened)).get(60)
+        except TypeError as error:
+            return "Connection" in str(error)
+
+
 @ray_sched.function
 def remote(x):
     return -x
@@ -149,6 +199,7 @@ if __name__ == "__main__":
     client = ray_sched.connect()
     for function in (
         counted, loads, class_of_a_module, subclass, by_name, changed_closure, beside_an_unloadable_value,
-        beside_a_client, initialized,
+        initialized_beside_odd_values, younger_than_its_pool, closure_with_a_connection, beside_a_client,
+        initialized,
     ):  # fmt: skip
         print(function.__name__, client.submit(function).result())
