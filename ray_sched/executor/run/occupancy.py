@@ -214,6 +214,7 @@ def threads_left_running(tasks: Iterable[asyncio.Task[Any]], known_threads: Iter
     Libraries keep threads for themselves, such as idle workers of a pool. These do not count.
     """
     frames = sys._current_frames()
+    del frames[threading.get_ident()]  # that cycle would keep the callers' variables, such as arguments
     ignored = {*known_threads, threading.get_ident(), threading.main_thread().ident}
     threads = [each for each in threading.enumerate() if each.ident not in ignored]
     names = [each.name for each in threads if _works(each, frames.get(each.ident or 0))]
