@@ -51,6 +51,8 @@ PROTOC := $(BIN)/protoc -Iproto
 GENERATED := build/proto
 PAGE := ray_sched/web/static
 
+# The types that mypy infers can depend on the order of a set.
+check: export PYTHONHASHSEED := 0
 check: $(VENV)/.installed-dev docs
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .

@@ -90,7 +90,7 @@ def _submit(
     delay_s = plain_queue.RETRY_DELAY_S, plain_queue.RETRY_DELAY_S
     function = function.options(detached=phase.shape == "jobs", retry_delay_s=delay_s, **phase.options)
     if phase.shape == "map":
-        return partial(list, client.map(function, [*map(tuple, orders)], errors="return"))
+        return partial(list, client.map(function, [tuple(order) for order in orders], errors="return"))
     futures: list[Any] = []
     for order, item in zip(orders, phase.items, strict=True):
         futures.append(function(tuple(order), *[futures[each] for each in item.parents]))
