@@ -229,10 +229,16 @@ class AsyncCalls:
             future = context.run(asyncio.run_coroutine_threadsafe, _with_locals(work), loop)
             self._awaited_futures.add(future)
             try:
-                return future.result()
+                result = future.result()
             finally:
                 self._awaited_futures.remove(future)
                 del self.awaited[threading.get_ident()], future  # its error refers to this frame
+        if type(result) is not Failed:
+            return result
+        try:
+            raise result.error
+        finally:
+            result.release()
 
     def stop(self, call: AsyncCall, failed: Failed) -> None:
         """Cancel a call's task if it has one, and end the call. With a lock or a limit, the end waits."""
@@ -473,8 +479,12 @@ def _close_arguments(wrapper: Coroutine[Any, Any, Any]) -> None:
 
 
 async def _with_locals(work: Coroutine[Any, Any, Any]) -> Any:
+    """Return the result, or a `Failed`. On Python 3.12, a task and its error would keep each other alive."""
     adopt_locals()
-    return await work
+    try:
+        return await work
+    except Exception as error:
+        return Failed(error)
 
 
 def _result_of(call: AsyncCall, work: Callable[[], Any]) -> Any:
