@@ -16,7 +16,7 @@ import io
 import pickle
 import sys
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from operator import attrgetter, getitem, methodcaller
 from types import CodeType, FunctionType, MappingProxyType, ModuleType
@@ -293,7 +293,8 @@ class _WithCode(Pickler):
             attributes = self._imported(_attributes_of(obj, attributes))
             if members := member_attributes(obj):
                 state = {ENUM_MEMBERS: members}
-            return make, _constructor_arguments(obj, arguments), (attributes, state), *rest
+            arguments = _constructor_arguments(obj, arguments, by_name=isinstance(self, ByName))
+            return make, arguments, (attributes, state), *rest
         of_classes = sorted(obj.__globals__.keys() & reducers.read_by_classes(obj.__code__))
         used = state["__globals__"] | {name: obj.__globals__[name] for name in of_classes}
         state = {
@@ -393,7 +394,7 @@ def meaning_of(alias: Any) -> str:
     return repr(alias.__supertype__ if type(alias) is NewType else alias.__value__)
 
 
-def _constructor_arguments(cls: type, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+def _constructor_arguments(cls: type, arguments: tuple[Any, ...], *, by_name: bool) -> tuple[Any, ...]:
     """Complete the arguments with which cloudpickle creates a class or an enum."""
     *first, _, _ = arguments
     marks: dict[str, Any] = {IS_LOCAL: not is_named(cls), IS_RECEIVED: cls in received_classes}
@@ -401,8 +402,11 @@ def _constructor_arguments(cls: type, arguments: tuple[Any, ...]) -> tuple[Any, 
         first[3] = {name: member._value_ for name, member in _members_of(cls).items()}
         marks[reducers.MEMBER_DATA] = reducers.member_data(cls)
     else:
-        if not pydantic_internals.may_be_recursive(cls):  # or its arguments would load before it exists
-            marks[GENERIC_MODEL] = pydantic_internals.made_from(cls)
+        if generic := pydantic_internals.made_from(cls):
+            has_code = not (by_name and all(map(_is_importable, types_in(generic[1]))))
+            # The code of arguments that lead back to it would load before it exists, and bring it along.
+            if not (has_code and pydantic_internals.may_be_in_arguments(cls, generic[1])):
+                marks[GENERIC_MODEL] = generic
         first[2] = reducers.bases_of(cls, first[2])
         if cls.__qualname__ != cls.__name__:
             first[3]["__qualname__"] = cls.__qualname__  # its module may have a class of this name
@@ -410,6 +414,16 @@ def _constructor_arguments(cls: type, arguments: tuple[Any, ...]) -> tuple[Any, 
             # cloudpickle's copy would have a `__dict__`, so its objects would not load as this class.
             first[3]["__slots__"] = vars(cls).get("__slots__", ())
     return *first, identity_of(cls), {key: value for key, value in marks.items() if value} or None
+
+
+def types_in(annotations: Iterable[Any]) -> list[Any]:
+    """Return `[str, Item]` for `[dict[str, list[Item]]]`."""
+    return [leaf for each in annotations for leaf in types_in(typing.get_args(each)) or [each]]
+
+
+def _is_importable(value: Any) -> bool:
+    is_of_script = getattr(value, "__module__", None) == "__main__"
+    return not is_of_script and (not isinstance(value, type) or is_named(value))
 
 
 def is_named(code: Any) -> bool:

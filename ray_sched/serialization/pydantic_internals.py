@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from types import GenericAlias
 from typing import Annotated, Any, Final, ForwardRef, Literal, get_args, get_origin
 
 _FOR_BUILDING: Final = ("ns_resolver", "config_wrapper")
@@ -38,10 +39,24 @@ def made_from(cls: type) -> tuple[Any, tuple[Any, ...]] | None:
     return generic["origin"], generic["args"]
 
 
-def may_be_recursive(cls: type) -> bool:
-    """Return whether a model's fields may lead back to it. An incomplete one has no schema yet."""
+def may_be_in_arguments(cls: type, arguments: tuple[Any, ...]) -> bool:
+    """Return whether the fields of a generic model's arguments may lead back to that model."""
     schema = vars(cls).get("__pydantic_core_schema__")
-    return type(schema) is not dict or schema["type"] == "definitions"
+    if type(schema) is not dict:  # the model is incomplete
+        return True
+    if schema["type"] != "definitions":  # it is not recursive
+        return False
+    with suppress(Exception):  # an argument may have no schema of its own
+        schema = sys.modules["pydantic"].TypeAdapter(GenericAlias(tuple, arguments)).core_schema
+        return type(schema) is not dict or _names(schema, cls, set())
+    return True
+
+
+def _names(schema: Any, cls: type, seen: set[int]) -> bool:
+    if type(schema) not in (dict, list, tuple) or id(schema) in seen:
+        return schema is cls
+    seen.add(id(schema))
+    return any(_names(part, cls, seen) for part in (schema.values() if type(schema) is dict else schema))
 
 
 def _has_text(annotation: Any) -> bool:

@@ -21,6 +21,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from operator import attrgetter
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -30,6 +31,12 @@ from ray_sched.serialization import pickling, pydantic_internals, reducers
 
 _has_sent_class: Final = re.compile(f"{internals.MAKE_SKELETON}(class|enum|of_script)".encode()).search
 _has_code: Final = re.compile(b"CodeType").search
+_METHOD_IN: Final[dict[type, Callable[[Any], Any]]] = {
+    classmethod: attrgetter("__func__"),
+    staticmethod: attrgetter("__func__"),
+    property: attrgetter("fget"),
+    functools.cached_property: attrgetter("func"),
+}
 
 program_modules: frozenset[str] | None = None
 """The top-level modules of the program whose function an executor runs; None if this process is no
@@ -152,6 +159,26 @@ def _refuse(*args: Any, **keywords: Any) -> None:
     from ray_sched.serialization import pickling  # as it runs with the variables of another module
 
     raise pickling.other_python("a function created on an executor cannot run here")
+
+
+def _is_of_other(version: Version, value: Any, seen: set[type]) -> bool:
+    """Return whether a class is, or refers to, one that was unpickled for another version."""
+    if not issubclass(type(value), type):
+        return False
+    if (identity := pickling.received_classes.get(value)) is not None:
+        return version.classes.get(identity, version.copies.get(identity)) is not value
+    if value in seen or pickling.is_named(value):
+        return False
+    seen.add(value)
+    _, arguments = pydantic_internals.made_from(value) or (None, ())
+    annotations = vars(value).get("__annotations__")  # lazy ones are a function, like the methods below
+    named = [*arguments, *annotations.values()] if type(annotations) is dict else arguments
+    parts = [*value.__bases__, *pickling.types_in(named)]
+    for attribute in [*vars(value).values()]:
+        method = _METHOD_IN[type(attribute)](attribute) if type(attribute) in _METHOD_IN else attribute
+        is_of_script = type(method) is FunctionType and pickling.is_script(method.__globals__)
+        parts += [*method.__globals__.values()] if is_of_script else [attribute]
+    return any(_is_of_other(version, part, seen) for part in parts)
 
 
 class _Unpickler(pickle.Unpickler):
@@ -285,6 +312,8 @@ class _Unpickler(pickle.Unpickler):
         if self._new is not None and program_modules is not None:
             return named
         original = pickling.sent_classes.get(identity)
+        if self._running is not None and _is_of_other(self._running, original, set()):
+            original = None  # this call gets a copy, as it would on another executor
         is_sent_back = module == "__main__" and marks.get(pickling.IS_RECEIVED)
         return original if named is None or (is_sent_back and original is not None) else named
 

@@ -123,6 +123,15 @@ class Basket(pydantic.BaseModel):
 Line.model_rebuild()
 same(lambda: type(Line(basket={"x": {"line": {}}}).basket) is Box[Basket])
 same(lambda: Line(basket=Box[Basket](x=Basket(line=Line()))))
+import dataclasses
+class Shelf(pydantic.BaseModel):
+    crate: Box[Crate] | None = None
+@dataclasses.dataclass
+class Crate:
+    shelf: Shelf
+Shelf.model_rebuild()
+same(lambda: type(Shelf(crate={"x": {"shelf": {}}}).crate) is Box[Crate])
+same(lambda box: box.model_dump(), Box[Crate](x=Crate(Shelf())))
 """,
     "one unknown name": HIDDEN + """
 def handler(count: int, price: Unknown, prices: list[Unknown]): pass
