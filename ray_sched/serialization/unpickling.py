@@ -12,6 +12,7 @@ they are called.
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 import importlib
 import io
@@ -177,7 +178,9 @@ def _is_of_other(version: Version, value: Any, seen: set[type]) -> bool:
     for attribute in [*vars(value).values()]:
         method = _METHOD_IN[type(attribute)](attribute) if type(attribute) in _METHOD_IN else attribute
         is_of_script = type(method) is FunctionType and pickling.is_script(method.__globals__)
-        parts += [*method.__globals__.values()] if is_of_script else [attribute]
+        parts += [*method.__globals__.values()] if is_of_script else [attribute, type(attribute)]
+        if type(attribute) is value and issubclass(value, enum.Enum):
+            parts.append(type(attribute._value_))
     return any(_is_of_other(version, part, seen) for part in parts)
 
 

@@ -48,6 +48,14 @@ def make():
     return Made.RED
 def check(made): return isinstance(made, Color)
 """,
+    "the value of an enum": """
+def make(): return enum.Enum("Made", {"FIRST": Item()}).FIRST
+def check(made): return made.value == Item()
+""",
+    "an attribute": """
+def make(): return type("Made", (), {"item": Item()})()
+def check(made): return isinstance(made.item, Item)
+""",
     "a method": """
 def make():
     class Made:

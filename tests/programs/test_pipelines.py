@@ -14,7 +14,7 @@ import ray_sched
 from ray_sched.client.peers.contact import Contact
 from ray_sched.errors import ExecutionError
 from tests.commands import run
-from tests.programs.conftest import HOST, results_here
+from tests.programs.conftest import HOST, SCRIPTS, results_here
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.cluster
@@ -229,3 +229,9 @@ step.options(detached={outer})(step.options(detached={inner})(0, os.getcwd()), o
     lines = program.folder / "lines"
     eventually(lambda: lines.exists() and lines.read_text() == "0\n100000\n", "both have run")
     eventually(lambda: not results_here(), "the result is freed")
+
+
+@pytest.mark.slow
+def test_the_functions_of_a_chain_agree_about_the_scripts_classes(program):
+    program.write({"main.py": (SCRIPTS / "chains.py").read_text()})
+    assert program.run() == "all\n"

@@ -140,6 +140,8 @@ class RunRequest:
     """For an HTTP call: the JSON of the arguments that came from the store, by name."""
     version: Any = None
     """The `Version` of the program's code with which its function runs."""
+    earlier_versions: tuple[Any, ...] = ()
+    """In a chain: those of earlier functions whose definitions may be in `given`."""
     _dag_call: cb.DagCall | None = None
 
     def __init__(

@@ -7,7 +7,7 @@ Its definitions are attributes of the executor's `__main__`, so `pickle` finds t
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from types import ModuleType
 from typing import Any, Final
@@ -77,11 +77,12 @@ def may_have_code(result: Any) -> bool:
     return not CONSTANTS.issuperset(map(type, parts))
 
 
-def handed_over(result: Any, before: Version | None, version: Version | None) -> Any:
-    """Return the result of a chain's function with the definitions of the next one, as a pickle would."""
-    if before is None or version is None or before is version:
-        return result
-    if before.classes.keys() & version.classes.keys() or before.named.keys() & version.named.keys():
+def handed_over(result: Any, earlier: Sequence[Version], version: Version | None) -> Any:
+    """Return the result of a chain's function with the definitions of the next one, as a pickle would.
+
+    That function may also get a class from an argument or a call, so it need not have the class yet.
+    """
+    if version and any(each.classes or each.copies or each.named.keys() & version.named for each in earlier):
         buffers: list[memoryview] = []
         with suppress(Exception), placeholders.using(pickling.met_code, met := list[Any]()):
             body = pickling.ByName(5, pickling.collecting(buffers)).dumps(result)

@@ -217,9 +217,10 @@ class FunctionRunner:
             running.cores = CallCores(header.num_cpus)
             parts.settings.use_cores(running.cores)
         before, request.version = request.version, loaded.version
-        if before and (before.named or before.classes) and request.given and may_have_code(request.given[0]):
+        if before and before is not loaded.version and request.given and may_have_code(request.given[0]):
+            request.earlier_versions += (before,)
             with parts.unlocked:
-                request.given = (handed_over(request.given[0], before, loaded.version),)
+                request.given = (handed_over(request.given[0], request.earlier_versions, loaded.version),)
         return function, loaded
 
     def _converted(
