@@ -171,6 +171,7 @@ class Rules:
                 self._forget(id)
             elif not rows[id].ended_at:
                 work.was_made_again |= id in self.ended and is_blob(work.endings[-1])  # it was not stored yet
+                work.is_overwritten = False  # it ends again, and that writes to its result key
                 self.ended.discard(id)
                 self.answered.discard(id)
                 answers = cb.Arguments.FromString(rows[id].inputs).inputs
