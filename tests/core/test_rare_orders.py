@@ -157,6 +157,16 @@ def test_a_new_job_cannot_need_a_stand_in_whose_large_result_is_freed(stopped: H
         head.submit("too late", inputs=["plain"])
 
 
+def test_a_result_that_a_function_awaits_is_made_again_with_that_depth() -> None:
+    """The function's executor may be the only one left, and takes only deeper calls."""
+    group = Keeping(2)
+    tid = group.keep("a", retries=1, key="k")
+    lookup = pb.Lookup(names=["a"], caller="other", reply_to=ADDRESS, depth=1)
+    group.ask(group.handler.requests.on_lookup, lookup)
+    group.lose(tid)
+    assert [(run.id, run.header.depth) for run in group.runs] == [("a", 0), ("a", 1)]
+
+
 # --- large arguments ---
 
 

@@ -21,6 +21,7 @@ from tests.faults import simulated_table as table
 from tests.faults.simulated_disk import FULL, NOT_SYNCED
 from tests.faults.simulated_executors import CRASHED
 from tests.faults.simulated_machines import check_loss
+from tests.faults.simulated_programs import OVERWRITTEN
 from tests.faults.simulated_table import Change, Replica
 from tests.faults.simulated_world import LATE_S, Work, World, require
 from tests.world.files import JournalInMemory
@@ -165,6 +166,7 @@ class Rules:
     def on_journal_lost(self, rows: Mapping[str, Row]) -> None:
         """The head's machine has failed, and these rows are left."""
         for id, work in [*self.works.items()]:
+            work.is_overwritten &= self._world.store.values.get(work.result_key) == OVERWRITTEN  # if synced
             if id not in rows:
                 work.is_lost = True
                 work.renewals += not work.is_kept

@@ -59,6 +59,7 @@ class Admission:
         self._depths = data.depths
         self._dag_runs = data.dag_runs
         self._backlog = data.results.backlog
+        self._is_watched = data.results.is_watched
         self._dispatcher = dispatcher
         self._mode = mode
         self._attempts = attempts
@@ -207,8 +208,9 @@ class Admission:
             run.depth = max(run.depth, depth)
             for step in reversed(run.steps.values()):
                 self._depths.require(step, depth)
-        # An executor may return a call that it has.
-        if isinstance(call.state, (Queued, Held, Sent)) and call.header.depth < depth:
+        # An executor may return a call that it has, and a large result may be lost before it is stored.
+        may_run = isinstance(call.state, (Queued, Held, Sent)) or (call.has_ended and self._is_watched(call))
+        if may_run and call.header.depth < depth:
             self.rewrite(call, call.header.with_depth(depth), call.arguments, now)
             self._deepen_inputs(call, depth)
             self._rules.on_deepened(call)
