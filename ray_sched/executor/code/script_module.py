@@ -77,12 +77,16 @@ def may_have_code(result: Any) -> bool:
     return not CONSTANTS.issuperset(map(type, parts))
 
 
-def handed_over(result: Any, earlier: Sequence[Version], version: Version | None) -> Any:
+def handed_over(result: Any, earlier: Sequence[Version], version: Version | None, has_arguments: bool) -> Any:
     """Return the result of a chain's function with the definitions of the next one, as a pickle would.
 
-    That function may also get a class from an argument or a call, so it need not have the class yet.
+    The result stays as it is unless that function has some of them, or its own arguments may bring a class.
     """
-    if version and any(each.classes or each.copies or each.named.keys() & version.named for each in earlier):
+    if version is None:
+        return result
+    names = {name for each in earlier for name in (*each.classes, *each.named, *each.copies)}
+    may_get_class = has_arguments and any(each.classes or each.copies for each in earlier)
+    if may_get_class or not names.isdisjoint((*version.classes, *version.named)):
         buffers: list[memoryview] = []
         with suppress(Exception), placeholders.using(pickling.met_code, met := list[Any]()):
             body = pickling.ByName(5, pickling.collecting(buffers)).dumps(result)

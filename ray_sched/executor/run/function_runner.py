@@ -219,8 +219,9 @@ class FunctionRunner:
         before, request.version = request.version, loaded.version
         if before and before is not loaded.version and request.given and may_have_code(request.given[0]):
             request.earlier_versions += (before,)
+            earlier, has_arguments = request.earlier_versions, request.has_own_arguments()
             with parts.unlocked:
-                request.given = (handed_over(request.given[0], request.earlier_versions, loaded.version),)
+                request.given = (handed_over(request.given[0], earlier, loaded.version, has_arguments),)
         return function, loaded
 
     def _converted(

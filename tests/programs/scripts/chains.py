@@ -3,6 +3,8 @@
 import dataclasses
 import enum
 import itertools
+import os
+import tempfile
 import threading
 
 import ray_sched
@@ -82,4 +84,14 @@ assert client.dag(lambda other: compare(made(0), other))(Point(1)).result()
 # Within a chain, a value need not be picklable.
 with_lock = chain(lambda _: [Point(2), threading.Lock()], forward, lambda both: both[0].x)
 assert client.dag(with_lock)(0).result() == 2
+
+
+class Work:
+    def __init__(self):
+        self.folder = tempfile.TemporaryDirectory()
+
+
+# Functions that do not have the class get the object itself. The folder ends with it.
+with_folder = chain(lambda _: Work(), forward, lambda work: os.path.isdir(work.folder.name))
+assert client.dag(with_folder)(0).result()
 print("all")
