@@ -216,7 +216,6 @@ lock: $(VENV)/.installed-dev
 	$(call compile,dev,--constraint requirements/cluster.txt --extra dev)
 	$(call compile,run,--constraint requirements/dev.txt)
 	$(call compile,docs,--constraint requirements/dev.txt --extra docs)
-	$(call compile,local-mode,--extra local-mode --extra test)
 	$(call compile,packages,--constraint requirements/dev.txt,h5netcdf h5py pandas tables xarray zarr)
 	$(LOCK_LOWEST)
 
@@ -225,7 +224,7 @@ LOCK_LOWEST = $(UV_COMPILE) --resolution lowest-direct --extra version-tests \
 
 # $(call compile,LOCK,OPTIONS,PACKAGES): without packages, those of pyproject.toml and the build tools.
 compile = printf '%s\n' $(or $(3),setuptools) | $(UV_COMPILE) $(2) --output-file requirements/$(1).txt $(if $(3),,pyproject.toml) -
-UV_COMPILE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.10 --generate-hashes \
+UV_COMPILE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version $(OLDER_PYTHON) --generate-hashes \
 	--no-emit-index-url --no-annotate --custom-compile-command "make lock"
 
 proto: $(VENV)/.installed-dev

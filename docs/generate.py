@@ -144,17 +144,12 @@ def errors() -> Iterator[str]:
         (
             [
                 f"`{error.__name__}`",
-                ", ".join(f"`{public_name(base)}`" for base in error.__bases__ if base is not Exception),
+                ", ".join(f"`{base.__name__}`" for base in error.__bases__ if base is not Exception),
                 (inspect.getdoc(error) or "").partition("\n\nArgs:")[0],
             ]
             for error in found
         ),
     )
-
-
-def public_name(error: type) -> str:
-    """Return the name of an error class, or of its first public base. Python 3.10 needs a private class."""
-    return next(each.__name__ for each in error.__mro__ if not each.__name__.startswith("_"))
 
 
 def with_part(page: Path, name: str, paragraphs: Iterable[str]) -> str:

@@ -6,17 +6,6 @@ Subclasses of `RefusedError` are the cluster's replies to requests. Each error p
 
 from __future__ import annotations
 
-import sys
-
-if sys.version_info >= (3, 11):
-    _AnyTimeoutError = TimeoutError
-else:
-    import asyncio
-    import concurrent.futures
-
-    class _AnyTimeoutError(TimeoutError, concurrent.futures.TimeoutError, asyncio.TimeoutError):
-        """A base that `except` catches with each of Python 3.10's three `TimeoutError` classes."""
-
 
 class RaySchedError(Exception):
     """Base class of all ray_sched exceptions."""
@@ -46,7 +35,7 @@ class NoLocalModeError(RaySchedError):
     """The actor handle of a local group needs Ray's own local mode, which ended with Ray 2.53."""
 
 
-class TimedOutError(RaySchedError, _AnyTimeoutError):
+class TimedOutError(RaySchedError, TimeoutError):
     """An operation timed out. The message names the operation and the timeout."""
 
 
@@ -86,7 +75,7 @@ class OutOfMemoryError(ExecutorDiedError, MemoryError):
     """Memory ran out, and the executor that used the most was killed. The message says how much it used."""
 
 
-class TimeLimitError(ExecutionError, _AnyTimeoutError):
+class TimeLimitError(ExecutionError, TimeoutError):
     """The function exceeded its `time_limit_s` and was terminated."""
 
 

@@ -19,7 +19,7 @@ import shutil
 import socket
 import warnings
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from ray_sched.cluster.bulk_imports import without_collections
 
@@ -87,7 +87,7 @@ class LocalGroup(Group):
             finally:
                 super().stop(timeout_s)
 
-    def __enter__(self) -> LocalGroup:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -8,7 +8,7 @@ import time
 import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from ray_sched import local
@@ -213,7 +213,7 @@ class TestGroup:
         after = self._ask(names.INGRESS, "activity")
         if after.counts != before.counts:
             return None
-        now = datetime.fromtimestamp(after.unix_s, timezone.utc)  # it follows a clock's step only later
+        now = datetime.fromtimestamp(after.unix_s, UTC)  # it follows a clock's step only later
         delayed = [job for job in pending if job.due_at is not None and job.due_at > now]
         if not delayed and (paused := [name for name, held in self.client.pauses().items() if held]):
             raise RefusedError(f"{paused[0]!r} is paused, so jobs cannot end: call client.resume first")
@@ -355,7 +355,7 @@ def _due_at(job: Job, header: bytes) -> datetime | None:
     """Return a job's start time. If the test has mocked the time, that is the option `at` as it was given."""
     options = header_of(header).options
     if options.at_unix_s and options.delay_s and not job.attempts:  # see `mocked_clocks.adjust_start`
-        return datetime.fromtimestamp(options.at_unix_s, timezone.utc)
+        return datetime.fromtimestamp(options.at_unix_s, UTC)
     return job.due_at
 
 

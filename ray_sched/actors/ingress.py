@@ -10,7 +10,6 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import ray
@@ -237,5 +236,5 @@ class IngressActor:
         self._loop.mailbox.put(act)
         try:
             return done.result(LOOP_TIMEOUT_S)
-        except FutureTimeoutError:
+        except TimeoutError:
             raise TimedOutError(f"the ingress loop did not respond within {LOOP_TIMEOUT_S:g} s") from None

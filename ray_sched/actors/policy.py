@@ -14,7 +14,6 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
-from concurrent.futures import TimeoutError as FutureTimeoutError
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -206,7 +205,7 @@ class PolicyActor:
         waits_for_capacity = False
         try:
             finished = done.result(timeout_s)
-        except FutureTimeoutError:
+        except TimeoutError:
             reason = f"its functions were not pinned within {timeout_s:g} s"
             with serving(request), self._lock:
                 waits_for_capacity = self._pinning.waits_for_capacity(transaction)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 import click
@@ -61,7 +61,7 @@ def list_tokens(host: str | None, keys: Path | None, as_json: bool) -> None:
         click.echo("No tokens.")
     width = max((len(each.name) for each in tokens), default=0)
     for each in tokens:
-        created = datetime.fromtimestamp(each.created_at, timezone.utc)
+        created = datetime.fromtimestamp(each.created_at, UTC)
         if as_json:
             click.echo(
                 json.dumps({"name": each.name, "allowed": each.allowed, "created_at": created.isoformat()})

@@ -27,7 +27,6 @@ UNKNOWN: Final[Any] = object()
 """Stands for a value that this module cannot know."""
 _DEPTH: Final = 8
 """How many values of the stack are kept."""
-_CALLS: Final = ("CALL", "CALL_FUNCTION", "CALL_METHOD")
 _TESTING_NAMES: Final = frozenset(("isinstance", "type", "callable", "__class__"))
 _NO_RESULT: Final = ("STORE_", "POP_", "JUMP", "NOP", "RESUME", "KW_NAMES", "NOT_TAKEN")
 """The instructions with these prefixes push no value."""
@@ -156,13 +155,13 @@ class _Stack:
         elif name == "IS_OP":
             self._tests.on_is(second, top, place)
             self._tests.on_is(top, second, place)
-        elif name in _CALLS and instruction.arg == 2 and third is isinstance:
+        elif name == "CALL" and instruction.arg == 2 and third is isinstance:
             self._tests.on_isinstance(second, top, place)
         elif name == "MATCH_CLASS":
             self._tests.on_isinstance(third, second, place)
         elif (
             name in ("MATCH_SEQUENCE", "MATCH_MAPPING")
-            or (name in _CALLS and instruction.arg == 1 and (second is type or second is callable))
+            or (name == "CALL" and instruction.arg == 1 and (second is type or second is callable))
             or (name == "LOAD_ATTR" and instruction.argval == "__class__")
         ):
             self._tests.on_other(top, place)
@@ -174,7 +173,7 @@ class _Stack:
             return [argument]
         if name.startswith("LOAD_FAST") or name in ("LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME"):
             return [*map(self._variable, argument if type(argument) is tuple else [argument])]
-        if name in ("DUP_TOP", "PUSH_NULL"):
+        if name == "PUSH_NULL":
             return [values[-1]]
         if name == "COPY" and argument <= _DEPTH:
             return [values[-argument]]
@@ -184,9 +183,9 @@ class _Stack:
             return [_attribute(values[-1], argument)]
         if _is_subscript(instruction):
             return [_item(values[-2], values[-1])]
-        if name in _CALLS and argument in (1, 2) and type(values[-argument - 1]) is _Get:
+        if name == "CALL" and argument in (1, 2) and type(values[-argument - 1]) is _Get:
             return [_item(values[-argument - 1].dictionary, values[-argument])]
-        if name == "BINARY_OR" or (name == "BINARY_OP" and instruction.argrepr == "|"):  # as in `int | None`
+        if name == "BINARY_OP" and instruction.argrepr == "|":  # as in `int | None`
             return [(values[-2], type(None) if values[-1] is None else values[-1])]
         return [] if name.startswith(_NO_RESULT) else [UNKNOWN]
 

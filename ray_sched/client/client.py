@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from functools import partial
 from numbers import Integral, Real
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from ray_sched.basics.locks import new_lock
 from ray_sched.client import tracing
@@ -44,9 +44,6 @@ from ray_sched.wire import ports
 from ray_sched.wire.blocks import MAX_ITEMS
 from ray_sched.wire.codec import WANTS_REASON, check_name
 from ray_sched.wire.message_types import ExecutorCounts
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, Unpack
 
 from ray_sched.basics.locks import new_lock
 from ray_sched.client import tracing
@@ -35,9 +35,6 @@ from ray_sched.runtime.served import Served
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 MOST_NAMES: Final = 3
 """A generated function's name lists at most this many of its calls."""

@@ -27,7 +27,7 @@ import sys
 import time
 import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, overload
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, Unpack, overload
 
 from ray_sched.client import tracing
 from ray_sched.client.client import Client
@@ -77,9 +77,6 @@ from ray_sched.runtime.served import Served, with_settings
 from ray_sched.serialization import own_modules
 from ray_sched.serialization.pickling import find_in
 from ray_sched.wire.codec import check_name
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 log = logging.getLogger(__name__)
 

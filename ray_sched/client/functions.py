@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, TypeVar, Unpack
 
 from ray_sched.client import tracing
 from ray_sched.client.calls.option_values import Handler
@@ -31,9 +31,6 @@ from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.serialization.pickler import REDUCERS
 from ray_sched.serialization.pickling import by_value
 from ray_sched.wire import calls_pb2 as pb
-
-if TYPE_CHECKING:
-    from typing_extensions import Self, Unpack
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -327,7 +327,7 @@ class Future(CompactFuture[R], Generic[R]):
                 return self.raw_error  # type: ignore[no-any-return]
             try:
                 return super().exception(None if until is None else until - time.monotonic())
-            except concurrent.futures.TimeoutError:
+            except TimeoutError:
                 raise self.timed_out(timeout) from None
 
     def timed_out(self, timeout_s: float | None) -> TimedOutError:

@@ -24,7 +24,7 @@ ENDED: Final = (FINISHED, CANCELLED, CANCELLED_AND_NOTIFIED)
 _ATTRIBUTES: Final = {"_condition", "_state", "_result", "_exception", "_waiters", "_done_callbacks"}
 
 if not _ATTRIBUTES.issubset(vars(concurrent.futures.Future())):
-    raise ImportError("ray_sched does not support this Python's concurrent.futures: use Python 3.10 to 3.14")
+    raise ImportError("ray_sched does not support this Python's concurrent.futures: use Python 3.11 to 3.14")
 
 
 class _Condition(_thread.RLock):  # type: ignore[misc]

@@ -186,7 +186,7 @@ class _Loop:
 
     def _send_all(self) -> None:
         own_files.expects_reuse.set(True)
-        own_files.keeps_small_pickles.set(True)  # whoever can run a batch has Python 3.10 or later
+        own_files.keeps_small_pickles.set(True)  # only native executors can run a batch
         while self._send_next():
             pass
         self._remote.cache_clear()  # joblib keeps the loop, and the functions may hold large values

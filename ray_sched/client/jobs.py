@@ -10,8 +10,8 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timezone
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from datetime import UTC, datetime
+from typing import Any, Final, TypeVar, Unpack, overload
 
 from google.protobuf.message import Message
 
@@ -37,9 +37,6 @@ from ray_sched.wire.calls_pb2 import CallHeader, Cancellation
 from ray_sched.wire.codec import WANTS_REASON, check_name, parse
 from ray_sched.wire.shared_pb2 import StringSet
 from ray_sched.wire.sizes import MAX_NAME_BYTES
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 M = TypeVar("M", bound=Message)
 
@@ -582,7 +579,7 @@ def job_in(job: pb.Job) -> Job:
         function=title(job.function),
         state=job.state,
         attempts=job.attempts,
-        accepted_at=datetime.fromtimestamp(job.accepted_at, timezone.utc),
+        accepted_at=datetime.fromtimestamp(job.accepted_at, UTC),
         due_at=_time(job.due_at),
         started_at=_time(job.started_at),
         ended_at=_time(job.ended_at),
@@ -602,7 +599,7 @@ def unpickle_job(message: bytes) -> Job:
 
 
 def _failures(group: pb.Failures) -> Failures:
-    last_at = datetime.fromtimestamp(group.last_at, timezone.utc)
+    last_at = datetime.fromtimestamp(group.last_at, UTC)
     return Failures(group.function, group.error_type, group.count, last_at, group.last_error)
 
 
@@ -621,4 +618,4 @@ def _schedule(schedule: pb.Schedule) -> Schedule:
 
 
 def _time(unix_s: float) -> datetime | None:
-    return datetime.fromtimestamp(unix_s, timezone.utc) if unix_s else None
+    return datetime.fromtimestamp(unix_s, UTC) if unix_s else None

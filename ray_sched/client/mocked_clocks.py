@@ -46,7 +46,7 @@ def adjust_start(options: pb.CallOptions, address: str) -> None:
     """If a group is local and this process has mocked the time, make a job's start time fit that group."""
     if (offset_s := _offsets_s.get(address)) is None:
         return
-    mocked = datetime.datetime.now(datetime.timezone.utc).timestamp()
+    mocked = datetime.datetime.now(datetime.UTC).timestamp()
     if abs(mocked - real_monotonic() - offset_s) <= STEP_S:
         return
     if options.at_unix_s > mocked:

@@ -7,7 +7,7 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from ray_sched.blobs.shared_files import Content
 from ray_sched.client.future import Future, LargeResult
@@ -232,7 +232,7 @@ class Stream(Generic[T], Iterator[T], AsyncIterator[T]):
         except StopIteration:
             raise StopAsyncIteration from None
 
-    def __enter__(self) -> Stream[T]:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -7,7 +7,6 @@ import logging
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any, ParamSpec, TypeVar
 
 import ray
@@ -52,7 +51,7 @@ class ActorClient:
             return self.ask(method, *args).result(timeout_s)
         except ray.exceptions.RayError as error:  # first: an actor's TimedOutError is a TimeoutError
             raise unwrap_error(self.role, error) from None
-        except FutureTimeoutError:
+        except TimeoutError:
             raise TimedOutError(
                 f"the {self.role} actor did not respond to {method} within {timeout_s:g} s"
             ) from None

@@ -117,7 +117,7 @@ class _Sender:
         while (arrived := self._arrived) < count:
             try:
                 await asyncio.wait_for(self._awaited.setdefault(count, asyncio.Event()).wait(), GAP_S)
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 if arrived == self._arrived:
                     self.on_arrived(min(self._awaited))
 

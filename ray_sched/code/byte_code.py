@@ -118,7 +118,7 @@ def uses_of(code: CodeType) -> Uses:
 
 
 def _is_called(steps: Sequence[dis.Instruction], index: int) -> bool:
-    """Return whether an instruction loads the function of a call. Python 3.10 shows that only for methods."""
+    """Return whether an instruction loads the function of a call."""
     if steps[index + 1].opname in _ATTRIBUTE:
         return False
     if sys.version_info >= (3, 13) and steps[index + 1].opname == "PUSH_NULL":

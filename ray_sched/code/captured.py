@@ -93,9 +93,6 @@ class Place(NamedTuple):
         return cls(module, owner, name)
 
 
-_call: Final = getattr(operator, "call", operator.methodcaller("__call__"))  # the former needs Python 3.11
-
-
 class Captured:
     """What some objects refer to, directly and indirectly. Usually there is one, a function."""
 
@@ -159,7 +156,7 @@ class Captured:
     def is_same(self) -> bool:
         """Return whether all variables still refer to the same objects. Each call runs this."""
         has_same_sizes = [*map(len, self._namespaces)] == self._sizes
-        return has_same_sizes and all(map(operator.is_, map(_call, self._look_ups), self._watched))
+        return has_same_sizes and all(map(operator.is_, map(operator.call, self._look_ups), self._watched))
 
     def has(self, value: Any) -> bool:
         """Return whether the walk has met an object."""

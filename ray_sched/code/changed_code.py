@@ -293,12 +293,7 @@ def checksum_of(value: Any, place: Place, is_sent: IsSent) -> str:
 def behavior_of(code: CodeType) -> object:
     """Return a value that is equal for code that does the same, whatever its file and lines."""
     return describe_code(code), [
-        (
-            each.co_argcount,
-            each.co_posonlyargcount,
-            each.co_kwonlyargcount,
-            getattr(each, "co_exceptiontable", b""),
-        )
+        (each.co_argcount, each.co_posonlyargcount, each.co_kwonlyargcount, each.co_exceptiontable)
         for each in codes_in(code)
     ]
 

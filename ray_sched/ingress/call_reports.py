@@ -10,7 +10,7 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
@@ -545,7 +545,7 @@ def _why_delayed(owner: CallOwner, call: Call, until: float, now: float) -> str:
         return "the group is stopping"
     if not (call.header.is_delayed or call.header.is_job):
         return f"it is queued again in {left_s:.1f} s"
-    due = datetime.fromtimestamp(until + owner.sessions.unix_offset_s, timezone.utc)
+    due = datetime.fromtimestamp(until + owner.sessions.unix_offset_s, UTC)
     return f"it is due in {left_s:.1f} s, at {due:%Y-%m-%d %H:%M:%S} UTC"
 
 

@@ -15,7 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol, Self, TypeVar
 
 import zmq
 
@@ -350,7 +350,7 @@ class KvsClient:
         if not self.is_in_callback():
             self._thread.join(timeout_s)
 
-    def __enter__(self) -> KvsClient:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -11,13 +11,12 @@ Lattices are immutable. They serialize as `anna.proto` says, always to the same 
 
 from __future__ import annotations
 
-import builtins
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final, Self
 
 from blake3 import blake3
 from google.protobuf.message import Message
@@ -27,17 +26,13 @@ from ray_sched.kvs.vector_clock import VectorClock
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.codec import parse
 
-L = TypeVar("L", bound="Lattice")
-S = TypeVar("S", bound="SetLattice")
-C = TypeVar("C", bound="Causal")
-
 
 class Lattice:
     """An abstract class. It is no `ABC`, which would make the many `isinstance` of each request slow."""
 
     type: ClassVar[anna.LatticeType]
 
-    def merge(self: L, other: L) -> L:
+    def merge(self, other: Self) -> Self:
         """Return the value after a write of `other`. Raises LatticeMismatchError if the types differ."""
         if other.type != self.type:
             raise LatticeMismatchError(
@@ -46,7 +41,7 @@ class Lattice:
         return self._merge(other)
 
     @abstractmethod
-    def _merge(self: L, other: L) -> L: ...
+    def _merge(self, other: Self) -> Self: ...
 
     @abstractmethod
     def serialize(self) -> bytes:
@@ -103,14 +98,14 @@ class SetLattice(Lattice):
     def __post_init__(self) -> None:
         object.__setattr__(self, "values", frozenset(self.values))
 
-    def _merge(self: S, other: S) -> S:
+    def _merge(self, other: Self) -> Self:
         return type(self)(self.values | other.values)
 
     def serialize(self) -> bytes:
         return _bytes(anna.SetValue(values=sorted(self.values)))
 
     @classmethod
-    def parse(cls: builtins.type[S], payload: bytes) -> S:
+    def parse(cls, payload: bytes) -> Self:
         return cls(frozenset(parse(anna.SetValue, payload).values))
 
 
@@ -152,7 +147,7 @@ class Causal(Lattice):
         """The values of all versions; more than one if there were concurrent writes."""
         return frozenset(value for _, values in self.versions.values() for value in values)
 
-    def _merge(self: C, other: C) -> C:
+    def _merge(self, other: Self) -> Self:
         """Keep the versions of both that no other one replaces. Of equal clocks, the written one counts."""
         versions = {**self.versions, **other.versions}
         return self.of_versions(
@@ -164,7 +159,7 @@ class Causal(Lattice):
         )
 
     @classmethod
-    def of_versions(cls: builtins.type[C], versions: Mapping[VectorClock, Content]) -> C:
+    def of_versions(cls, versions: Mapping[VectorClock, Content]) -> Self:
         made = object.__new__(cls)
         Causal.__init__(made, versions)
         return made

@@ -14,6 +14,7 @@ import logging
 import os
 import re
 import shlex
+import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NoReturn
@@ -39,8 +40,6 @@ _COMMENT: Final = re.compile(r"(^|\s)#.*")
 _QUOTED_OR_SPACE: Final = re.compile(r"""("[^"]*"|'[^']*')|\s+""")
 _VARIABLE: Final = re.compile(r"\$\{([A-Z0-9_]+)\}")
 _NAMED: Final = re.compile(r"(?P<name>\w[\w.-]*) ?(?P<extras>\[[^]]*\])? ?(@ ?(?P<url>.+)|[(<>=!~].*)?")
-_PROJECT_NAME: Final = re.compile(r"""^\[project\].*\n(?:(?!\[).*\n)*?name *= *["']([\w.-]+)""", re.MULTILINE)
-"""The name in a `pyproject.toml`. Python 3.10 has no parser for TOML."""
 _EXTRAS: Final = re.compile(r"\[[^]]*\]$")
 _ARCHIVE: Final = re.compile(r"\.(whl|zip|tar(\.\w+)?|tgz|tbz|txz)$")
 _ABSOLUTE: Final = re.compile(r"(file:)?(/|~|\$\{)|(?!file:)[a-z][\w+.-]+:", re.IGNORECASE)
@@ -215,13 +214,13 @@ def _named_by_folder(line: PipLine, project: Path) -> PipLine:
     if not line.source or (path := local_path(line.source)) is None:
         return line
     try:
-        found = _PROJECT_NAME.search((project / path / "pyproject.toml").read_text("utf-8", "replace"))
-    except (OSError, ValueError):
+        name = tomllib.loads((project / path / "pyproject.toml").read_text("utf-8"))["project"]["name"]
+    except (OSError, ValueError, KeyError, TypeError):  # the installer reports an invalid project
         return line
-    if not found or PipLine(found[1]).name not in OF_GROUP:
+    if PipLine(str(name)).name not in OF_GROUP:
         return line
     marker = f" ; {line.marker}" if line.marker else ""
-    return PipLine(f"{found[1]}{line.extras} @ {line.source}{marker}")
+    return PipLine(f"{name}{line.extras} @ {line.source}{marker}")
 
 
 def _with_digest(line: PipLine, place: str) -> PipLine:

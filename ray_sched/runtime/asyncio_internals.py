@@ -11,7 +11,7 @@ import threading
 try:
     from asyncio import _get_running_loop, _leave_task
 except ImportError as error:
-    raise ImportError(f"ray_sched does not support this Python ({error}): use Python 3.10 to 3.14") from None
+    raise ImportError(f"ray_sched does not support this Python ({error}): use Python 3.11 to 3.14") from None
 
 running_loop = _get_running_loop
 

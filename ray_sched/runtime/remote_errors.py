@@ -70,10 +70,7 @@ def error_of(value: cb.Value, refused: RefusedError, what: str, why: str) -> Bas
 def add_note(error: BaseException, note: str) -> None:
     """Let a text be shown with an error's traceback."""
     with contextlib.suppress(Exception):  # the error's class may be frozen
-        if sys.version_info >= (3, 11):
-            error.add_note(note)
-        else:
-            error.__cause__ = RemoteTraceback(f"{error.__cause__ or ''}\n{note}")
+        error.add_note(note)
 
 
 def _error_of(remote: cb.RemoteError, refused: RefusedError, what: str, why: str) -> BaseException:

@@ -135,7 +135,7 @@ def load(body: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
             unpickler = _Unpickler(io.BytesIO(body), buffers=buffers)
             try:
                 return unpickler.load()
-            finally:  # the memo has the unpickler's methods, and Python 3.10 never collects that cycle
+            finally:  # the memo has the unpickler's methods, and that cycle would keep the objects alive
                 unpickler.memo.clear()  # type: ignore[attr-defined]
     return pickle.loads(body, buffers=buffers)
 

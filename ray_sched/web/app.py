@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import json
 import math
 import re
@@ -528,7 +527,7 @@ class Health:
             return {"takes_calls": False}
         try:
             self._calls.kvs.get_future(STORE_KEY).result(STORE_S)
-        except (RaySchedError, concurrent.futures.TimeoutError):
+        except (RaySchedError, TimeoutError):
             return _unhealthy("the key-value store is not responding")
         if silent := self._view.not_ready((names.SCHEDULER, names.POLICY)):
             return _unhealthy(f"the {silent[0].title()} is not responding")

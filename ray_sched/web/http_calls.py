@@ -193,7 +193,7 @@ class HttpCalls:
             raise watch.explained(problem) from None
         except RaySchedError as error:
             raise watch.explained(problem_of(error)) from None
-        except asyncio.TimeoutError:
+        except TimeoutError:
             items.close()
             raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
 
@@ -212,7 +212,7 @@ class HttpCalls:
 
         try:
             await asyncio.wait_for(wait(), timeout_s)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
         return response_of(await asyncio.to_thread(self._value_of, future), future.what)
 

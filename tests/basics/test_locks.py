@@ -1,7 +1,6 @@
 """Real signals interrupt a loop of `with` statements. A plain lock fails this on Python 3.14."""
 
 import signal
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -40,7 +39,6 @@ def enter_for_ever(lock, timer):
             pass
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="Python 3.10 may handle a signal before `__exit__`")
 @pytest.mark.parametrize("kind", MAKERS)
 def test_ctrl_c_leaves_a_lock_free(kind, timer):
     lock = MAKERS[kind]()

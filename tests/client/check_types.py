@@ -5,9 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from typing import Any
-
-from typing_extensions import assert_type
+from typing import Any, assert_type
 
 import ray_sched
 from ray_sched import conect  # type: ignore[attr-defined]  # pyright: ignore  # this name does not exist

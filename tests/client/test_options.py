@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -14,7 +14,7 @@ from ray_sched.errors import BadMessageError
 from ray_sched.wire.calls_pb2 import CallOptions
 from tests.client.conftest import FakeIngress
 
-NOON = datetime(2030, 1, 1, 12, tzinfo=timezone.utc)
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
 
 def test_a_delay_makes_a_job_and_replaces_the_one_before() -> None:

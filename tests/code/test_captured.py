@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
@@ -68,7 +67,6 @@ def test_installed_functions_and_modules_are_constant(function: Callable[..., An
     assert Captured(function).is_constant  # type: ignore[arg-type]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="the bytecode does not show what is called")
 def test_a_function_that_is_only_called_is_not_passed():
     source = "lambda x: (a(b), m.c(d, e(x)), x.f(m.g), h.i, x(j)(k=l), [n, x(1)], (o if x else p)(1))"
     assert uses_of(eval(source).__code__).passed - {"p"} == {*"bmdghijlno"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from ray_sched.core.values.idempotency_keys import REMEMBERED_S
@@ -75,7 +75,7 @@ class Clocks:
         world, delay_s = self._world, self._world.rng.choice(DELAYS_S)
         if world.rng.random() < 0.7 or self._final_s < -60:
             return {"delay_s": delay_s}
-        return {"at": datetime.fromtimestamp(world.time() + delay_s, timezone.utc)}
+        return {"at": datetime.fromtimestamp(world.time() + delay_s, UTC)}
 
     def on_accepted(self, id: str, work: Work, now: float) -> None:
         options = work.options

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -21,8 +20,6 @@ IDS = [f"job {number}" for number in range(2500)]
 @pytest.fixture
 def file(tmp_path: Path) -> Iterator[JobFile]:
     """Has a row for each of `IDS`. Its statements take 999 parameters, as before SQLite 3.32."""
-    if sys.version_info < (3, 11):
-        pytest.skip("this Python cannot set the limits of SQLite")
     with closing(JobFile(str(tmp_path / "store.db"), is_durable=True)) as file:
         file.open()
         for connection in file._connections:

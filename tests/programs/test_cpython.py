@@ -20,7 +20,7 @@ CLASSES = {
     "AsCompletedTests": "test_as_completed",
     "ExecutorShutdownTest": "test_shutdown",
 }
-"""Each with its module. Up to Python 3.10, they are all in one."""
+"""Each with its module."""
 CONSTRUCTOR = "a client has no constructor with max_workers"
 DIFFERENCES = dict.fromkeys(
     (
@@ -37,14 +37,12 @@ DIFFERENCES = dict.fromkeys(
 
 def cases() -> Iterator[Any]:
     try:
-        package = importlib.import_module(PACKAGE)
+        importlib.import_module(PACKAGE)
     except ImportError:
         yield pytest.param(None, "", marks=pytest.mark.skip(reason=f"this Python has no {PACKAGE}"))
         return
     for title, module in CLASSES.items():
-        tests = getattr(package, title, None) or getattr(
-            importlib.import_module(f"{PACKAGE}.{module}"), title
-        )
+        tests = getattr(importlib.import_module(f"{PACKAGE}.{module}"), title)
         for name in dir(tests):
             if name.startswith("test_"):
                 marks = [pytest.mark.skip(reason=DIFFERENCES[name])] if name in DIFFERENCES else []

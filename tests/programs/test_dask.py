@@ -15,7 +15,6 @@ import signal
 import tempfile
 import threading
 import time
-import traceback
 from importlib.util import find_spec
 
 import dask
@@ -290,8 +289,7 @@ def test_an_error_and_ctrl_c_cancel_the_remaining_calls(client, tmp_path, error)
         (tmp_path / "go").touch()
     concurrent.futures.wait(client.calls.unfinished())
     assert not [*tmp_path.glob("later*")] and other.result() == 1
-    shown = "".join(traceback.format_exception(raised.value))  # Python 3.10 has no notes
-    assert error is KeyboardInterrupt or "Dask task 'stop' failed" in shown
+    assert error is KeyboardInterrupt or "Dask task 'stop' failed" in raised.value.__notes__
 
 
 def test_keywords_are_options_of_the_calls(client, tmp_path):

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
 import copy
 import copyreg
 import dataclasses
 import json
 import os
 import subprocess
-import sys
 import threading
 from typing import Any
 
@@ -174,20 +171,18 @@ def test_an_error_may_contain_itself() -> None:
     assert received(error).first.args == ("tea",)
 
 
-if sys.version_info >= (3, 11):
-
-    def test_a_group_keeps_its_members_and_notes() -> None:
-        member = json.JSONDecodeError("odd", "{", 1)
-        member.add_note("inner")
-        inner = ExceptionGroup("inner", [member, PartlyLockedError(code=3)])  # noqa: F821
-        group = ExceptionGroup("outer", [inner, validation_error()])  # noqa: F821
-        group.add_note("outer")
-        got = received(group)
-        assert isinstance(got, ExecutionError) and vars(got)["__notes__"] == ["outer"]
-        got = received(got)
-        assert got.split(pydantic.ValidationError)[0].exceptions[0].error_count() == 1
-        first, second = got.exceptions[0].exceptions
-        assert (type(first), first.__notes__, second.code) == (json.JSONDecodeError, ["inner"], 3)
+def test_a_group_keeps_its_members_and_notes() -> None:
+    member = json.JSONDecodeError("odd", "{", 1)
+    member.add_note("inner")
+    inner = ExceptionGroup("inner", [member, PartlyLockedError(code=3)])
+    group = ExceptionGroup("outer", [inner, validation_error()])
+    group.add_note("outer")
+    got = received(group)
+    assert isinstance(got, ExecutionError) and vars(got)["__notes__"] == ["outer"]
+    got = received(got)
+    assert got.split(pydantic.ValidationError)[0].exceptions[0].error_count() == 1
+    first, second = got.exceptions[0].exceptions
+    assert (type(first), first.__notes__, second.code) == (json.JSONDecodeError, ["inner"], 3)
 
 
 def test_the_traceback_has_the_frames_and_the_causes_whatever_the_text() -> None:
@@ -210,7 +205,5 @@ def test_no_error_ends_the_callers_program_or_loop(error: BaseException) -> None
 
 
 @pytest.mark.parametrize("error", [TimedOutError, TimeLimitError])
-def test_time_outs_are_caught_by_each_class_of_that_name(error: type[Exception]) -> None:
-    """Python 3.10 has three."""
-    for kind in (TimeoutError, concurrent.futures.TimeoutError, asyncio.TimeoutError):
-        assert issubclass(error, kind)
+def test_our_time_outs_are_timeout_errors(error: type[Exception]) -> None:
+    assert issubclass(error, TimeoutError)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import abc
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from ray_sched.basics.plain_numbers import plain_number
@@ -13,7 +13,7 @@ from ray_sched.wire import calls_pb2 as pb
 
 MAX_HTTP_NAME: Final = 255
 """Characters of a name in an HTTP request."""
-_LAST_S: Final = datetime(9999, 1, 1, tzinfo=timezone.utc).timestamp()
+_LAST_S: Final = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 _NO_ERRORS: Final = "none"
 
 
@@ -139,7 +139,7 @@ class Time(Values):
         return value.timestamp()
 
     def from_wire(self, value: Any) -> Any:
-        return datetime.fromtimestamp(value, timezone.utc)
+        return datetime.fromtimestamp(value, UTC)
 
 
 class Errors(Values):

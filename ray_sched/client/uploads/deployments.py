@@ -10,7 +10,7 @@ import shlex
 import time
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -77,7 +77,7 @@ def release_in(message: AppRelease) -> Release:
         message.app,
         message.number,
         AppRelease.State.Name(message.state).lower(),
-        datetime.fromtimestamp(message.created_at, timezone.utc),
+        datetime.fromtimestamp(message.created_at, UTC),
         message.executors,
         tuple(message.settings.modules),
         tuple(function.name for function in message.functions),

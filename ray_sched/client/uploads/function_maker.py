@@ -6,7 +6,7 @@ import builtins
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from ray_sched.client.functions import RemoteFunction, RemoteFunctionOf, plain
 from ray_sched.client.future import Future
@@ -24,9 +24,6 @@ from ray_sched.releases import declarations
 from ray_sched.runtime.around import Around, with_around
 from ray_sched.runtime.served import Served, with_settings
 from ray_sched.wire.codec import check_name
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 P = ParamSpec("P")
 R = TypeVar("R")

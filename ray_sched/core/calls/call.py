@@ -10,7 +10,7 @@ import math
 from collections import deque
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import StrEnum
 from functools import cached_property, lru_cache
 from typing import Final, NamedTuple, Protocol
 
@@ -49,7 +49,7 @@ ID_LENGTH: Final = 16
 """The length of a program's id."""
 
 
-class Holder(str, Enum):
+class Holder(StrEnum):
     """A reason why a call must stay in the `CallTable`. `ray-sched why` shows the values."""
 
     CALLER = "a result that its client has not acknowledged"

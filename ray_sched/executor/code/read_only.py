@@ -205,7 +205,7 @@ def _use_at(steps: Sequence[dis.Instruction], index: int) -> _Use:
 
 def _is_argument_of_len(before: dis.Instruction, load: dis.Instruction, following: dis.Instruction) -> bool:
     is_len = (before.opname, before.argval) == ("LOAD_GLOBAL", "len") and not load.is_jump_target
-    return is_len and following.opname in ("CALL_FUNCTION", "PRECALL", "CALL") and following.arg == 1
+    return is_len and following.opname in ("PRECALL", "CALL") and following.arg == 1
 
 
 def _is_indexed(steps: Sequence[dis.Instruction]) -> bool:

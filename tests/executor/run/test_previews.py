@@ -7,7 +7,7 @@ import subprocess
 import sys
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from datetime import date, datetime, timezone, tzinfo
+from datetime import UTC, date, datetime, tzinfo
 from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
@@ -69,7 +69,7 @@ def of_job(*arguments: Any, **keywords: Any) -> str:
         (UUID(ID), ID),
         (Decimal("19.90"), "19.90"),
         (date(2026, 3, 1), "2026-03-01"),
-        (datetime(2026, 3, 1, 9, tzinfo=timezone.utc), "2026-03-01 09:00:00+00:00"),
+        (datetime(2026, 3, 1, 9, tzinfo=UTC), "2026-03-01 09:00:00+00:00"),
         (Color.RED, "Color.RED"),
         (Path("a/17.pdf"), "'a/17.pdf'"),
         ((1,), "(1,)"),

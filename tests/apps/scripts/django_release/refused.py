@@ -13,7 +13,7 @@ import ray_sched
 from ray_sched.django.jobs import TaskJob
 from ray_sched.django.models import OutboxRow
 
-never = index.using(run_after=datetime.datetime(9999, 1, 1, tzinfo=datetime.timezone.utc))
+never = index.using(run_after=datetime.datetime(9999, 1, 1, tzinfo=datetime.UTC))
 with pytest.raises(ray_sched.InvalidArgumentError):
     never.enqueue()
 assert not OutboxRow.objects.exists()
