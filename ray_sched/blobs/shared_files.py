@@ -355,12 +355,35 @@ def _free(spare: str) -> None:
         os.unlink(path)
 
 
-def only_part_of(buffer: memoryview) -> str:
-    """Return the path of the file that has this buffer as its only part; "" if there is none."""
+def only_part_of(buffer: memoryview) -> arrays.File | None:
+    """Return the file that has this buffer as its only part, if there is one."""
     mapping = arrays.mapping_of(buffer)
     if mapping is None or mapping.is_programs or len(mapping) != ALIGNMENT + buffer.nbytes:
-        return ""
-    return mapping.file.path
+        return None
+    return mapping.file
+
+
+def open_again(file: arrays.File) -> int:
+    """Open a file for reading. Nobody reuses it while the descriptor, or a mapping of it, exists.
+
+    Raises OSError if the file is gone.
+    """
+    descriptor = arrays.open_same(file, os.O_RDONLY)
+    try:
+        _lock_against_reuse(descriptor, file.path)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _lock_against_reuse(file: int, path: str) -> os.stat_result:
+    """Take a reader's lock, and return the file's status. Raises FileNotFoundError if the file is gone."""
+    fcntl.flock(file, fcntl.LOCK_SH)  # a mapping keeps the lock as long as it exists
+    status = os.fstat(file)
+    if os.stat(path).st_ino != status.st_ino:  # before the lock, it could become a spare file
+        raise FileNotFoundError(path)
+    return status
 
 
 def map_again(mapping: arrays.PrivateMapping) -> memoryview:
@@ -413,10 +436,7 @@ class Content:
 def _mapped_file(file: int, path: str) -> memoryview:
     """Return the content of an open file, and close the file."""
     try:
-        fcntl.flock(file, fcntl.LOCK_SH)  # the mapping keeps the lock as long as it exists
-        status = os.fstat(file)
-        if os.stat(path).st_ino != status.st_ino:  # before the lock, it could become a spare file
-            raise FileNotFoundError(path)
+        status = _lock_against_reuse(file, path)
         if len(_mapped) >= MAX_MAPPED:
             content = bytearray(status.st_size)
             with open(file, "rb", closefd=False) as reader:

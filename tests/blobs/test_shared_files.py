@@ -104,7 +104,8 @@ def test_the_file_of_a_variable_is_found_by_its_bytes() -> None:
     path, part = content.path, content.parts[-1]
     shared_files.remove(name)
     assert part == b"content"
-    assert [shared_files.only_part_of(each) for each in (part, part[1:], memoryview(b""))] == [path, "", ""]
+    file, *others = map(shared_files.only_part_of, (part, part[1:], memoryview(b"")))
+    assert file and (file.path, others) == (path, [None, None])
 
 
 def test_a_linked_file_is_not_written_again() -> None:

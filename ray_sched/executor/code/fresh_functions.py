@@ -42,7 +42,7 @@ from types import (
 )
 from typing import Any, Final
 
-from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of, write_at
+from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of, open_again, write_at
 from ray_sched.code.byte_code import assigned_cells, codes_in
 from ray_sched.code.captured import CACHED, CONSTANTS, Captured, is_code, is_imported, parts_of
 from ray_sched.executor.code.read_only import read_only_containers
@@ -357,10 +357,10 @@ class _Memory:
         """For each array, an open file and the array's place in that file."""
         own = end = 0
         for buffer in buffers:
-            with suppress(OSError):  # large variables are in files already
-                file = self._kept(os.open(only_part_of(buffer), os.O_RDONLY | os.O_CLOEXEC))
-                self._places.append((file, slice(ALIGNMENT, None)))
-                continue
+            if file := only_part_of(buffer):  # large variables are in files already
+                with suppress(OSError):
+                    self._places.append((self._kept(open_again(file)), slice(ALIGNMENT, None)))
+                    continue
             own = own or self._kept(_unnamed_file())
             start = -(-end // mmap.PAGESIZE) * mmap.PAGESIZE
             end = start + buffer.nbytes

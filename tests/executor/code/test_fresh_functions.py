@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import inspect
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from ray_sched.blobs import shared_files
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.functions import plain
 from ray_sched.client.tracing import TracedCall, arguments_function, step_function
@@ -180,6 +182,22 @@ class Model(Counter):
 def test_calls_do_not_see_changes_of_a_large_object(method: str) -> None:
     each = fresh(getattr(Model(), method))
     assert [each() for _ in range(3)] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("size", [100_000, 750_000])
+def test_a_later_value_does_not_overwrite_the_file_of_a_functions_array(size: int) -> None:
+    with shared_files.new_file() as (file, name):
+        shared_files.write_parts(file, [memoryview(bytes([7]) * size)])
+    [buffer] = shared_files.content_of(name).parts
+    distinct = fresh(functools.partial(lambda array: {*array.tolist()}, np.frombuffer(buffer, "u1")))
+    del buffer
+    gc.collect()  # only the copies use the file now
+    shared_files.remove(name)
+    own_spare = [each for each in shared_files.spares_for(size) if name in each]
+    with shared_files.new_file(reuses=own_spare) as (file, later):
+        shared_files.write_parts(file, [memoryview(bytes(size))])
+    shared_files.remove(later)
+    assert own_spare and distinct() == {7}
 
 
 def test_large_arrays_are_copied_in_a_python_without_memfd(monkeypatch: pytest.MonkeyPatch) -> None:
