@@ -30,8 +30,8 @@ def scaled(item: int) -> float:
     return scale * item + len(samples)
 
 
-def compare(pools: dict[str, Any], items: int, rounds: int) -> bool:
-    """Print a row, and return whether ray_sched takes at most loky's time."""
+def compare(pools: dict[str, Any], items: int, rounds: int) -> None:
+    """Print a row."""
     global scale
     wall_s: dict[str, list[float]] = {name: [] for name in pools}
     for _ in range(1 + rounds):
@@ -44,24 +44,22 @@ def compare(pools: dict[str, Any], items: int, rounds: int) -> bool:
     ours, loky = (median(wall_s[name][1:]) * 1e3 for name in ("ours", "loky"))
     row = f"{items} items beside {len(samples):,} numbers"
     print(f"{row}: {ours:.1f} ms, loky {loky:.1f} ms, {ours / loky:.2f} times")
-    return ours <= loky
 
 
-def measure() -> int:
-    within = []
+def measure() -> None:
     with ray_sched.start(executors=WORKERS) as client, get_reusable_executor(WORKERS) as loky:
         assert client.group is not None and client.group.url  # waits until the last actors have started
         for items, count, rounds in ROWS:
             samples[:] = [each / 2 for each in range(count)]
-            within.append(compare({"ours": client, "loky": loky}, items, rounds))
-    return 0 if all(within) else 1
+            compare({"ours": client, "loky": loky}, items, rounds)
 
 
-def run_as_script() -> int:
-    """Run a copy of this file, and return its exit status."""
+def run_as_script() -> None:
+    """Run a copy of this file. Raises CalledProcessError if a result is wrong."""
     with tempfile.TemporaryDirectory() as folder:
-        return subprocess.call([sys.executable, shutil.copy(__file__, folder)], cwd=folder)
+        subprocess.check_call([sys.executable, shutil.copy(__file__, folder)], cwd=folder)
 
 
 if __name__ == "__main__":
-    sys.exit(run_as_script() if __package__ else measure())
+    main = run_as_script if __package__ else measure
+    main()

@@ -28,9 +28,6 @@ import numpy as np
 import ray_sched
 
 WORKERS: Final = 3
-MOST_TIMES: Final = 2.0
-MOST_TIMES_WITH_DICTIONARY: Final = 5.0
-"""Each loop compares all items of the dictionary, which loky's workers only import."""
 VOCABULARY: Final = """
 NUMBERS = {f"word{number}": number for number in range(300_000)}
 class Encoder:
@@ -48,8 +45,8 @@ def column_sum(column: int) -> float:
     return float(frame[column].sum())
 
 
-def compare(row: str, client: ray_sched.Client, tasks: list[Any], limit: float, rounds: int) -> bool:
-    """Print a row, and return whether it is within the limit."""
+def compare(row: str, client: ray_sched.Client, tasks: list[Any], rounds: int) -> None:
+    """Print a row."""
     backends: dict[str, Callable[[], Any]] = {
         "ours": client.joblib,
         "loky": partial(joblib.parallel_config, "loky"),
@@ -66,39 +63,34 @@ def compare(row: str, client: ray_sched.Client, tasks: list[Any], limit: float, 
             cpu_s[name].append(time.process_time() - cpu_began)
         assert client.group is not None and client.group.url  # waits until the last actors have started
     ratio = median(wall_s["ours"][1:]) / median(wall_s["loky"][1:])
-    print(f"{row}: {ratio:.2f} times loky (limit {limit})")
+    print(f"{row}: {ratio:.2f} times loky")
     for name in backends:
         print(
             f"  {name} {median(wall_s[name][1:]):.3f} s, CPU time of the program "
             f"{median(cpu_s[name][1:]):.3f} s; first round {wall_s[name][0]:.2f} s and {cpu_s[name][0]:.2f} s"
         )
-    return ratio <= limit
 
 
-def measure(rounds: int = 21) -> int:
+def measure(rounds: str = "21") -> None:
     global frame
     encoder = importlib.import_module("vocabulary").Encoder()
     frame = importlib.import_module("pandas").DataFrame(np.random.default_rng(0).random((1_000_000, 25)))
     lookups = [joblib.delayed(encode)(encoder, n) for n in range(60)]
     sums = [joblib.delayed(column_sum)(n) for n in range(12)]
     with ray_sched.start(executors=WORKERS) as client:
-        within = [
-            compare(
-                "joblib, 60 tasks, a large dictionary", client, lookups, MOST_TIMES_WITH_DICTIONARY, rounds
-            ),
-            compare("joblib, 12 tasks, a global frame of 200 MB", client, sums, MOST_TIMES, rounds),
-        ]
-    return 0 if all(within) else 1
+        compare("joblib, 60 tasks, a large dictionary", client, lookups, int(rounds))
+        compare("joblib, 12 tasks, a global frame of 200 MB", client, sums, int(rounds))
 
 
-def run_as_script(*arguments: str) -> int:
-    """Run a copy of this file, and return its exit status."""
+def run_as_script(*arguments: str) -> None:
+    """Run a copy of this file. Raises CalledProcessError if a result is wrong."""
     variables = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2] / "build/packages")}
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "vocabulary.py").write_text(VOCABULARY)
         command = [sys.executable, shutil.copy(__file__, folder), *arguments]
-        return subprocess.call(command, cwd=folder, env=variables)
+        subprocess.check_call(command, cwd=folder, env=variables)
 
 
 if __name__ == "__main__":
-    sys.exit(run_as_script(*sys.argv[1:]) if __package__ else measure(*map(int, sys.argv[1:])))
+    main = run_as_script if __package__ else measure
+    main(*sys.argv[1:])

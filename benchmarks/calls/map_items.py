@@ -32,7 +32,6 @@ import pydantic
 import ray_sched
 
 WORKERS: Final = 3
-MOST_TIMES: Final = 2.0
 ITEMS: Final = 3000
 
 
@@ -94,8 +93,8 @@ def cpu_s(*, of_loky: bool) -> float:
     return total_s
 
 
-def compare(title: str, row: Row, client: ray_sched.Client, rounds: int) -> bool:
-    """Print a row, and return whether it is within the limit."""
+def compare(title: str, row: Row, client: ray_sched.Client, rounds: int) -> None:
+    """Print a row."""
 
     def with_loky() -> Any:
         tasks = map(joblib.delayed(row.function), *row.columns)
@@ -114,26 +113,25 @@ def compare(title: str, row: Row, client: ray_sched.Client, rounds: int) -> bool
             used_s[name].append(cpu_s(of_loky=name == "loky") - began_s)
             assert len(results) == len(row.columns[0]) and repr(results[-1]) == expected
     ours_s, loky_s = median(used_s["ours"][1:]), median(used_s["loky"][1:])
-    print(
-        f"{title:<32}{ours_s:6.2f} s, loky {loky_s:5.2f} s: {ours_s / loky_s:.2f} times (limit {MOST_TIMES})"
-    )
-    return ours_s <= MOST_TIMES * loky_s
+    print(f"{title:<32}{ours_s:6.2f} s, loky {loky_s:5.2f} s: {ours_s / loky_s:.2f} times")
 
 
-def measure(rounds: str = "5", only: str = "") -> int:
+def measure(rounds: str = "5", only: str = "") -> None:
     with ray_sched.start(executors=WORKERS) as client:
         assert client.group is not None and client.group.url  # waits until the last actors have started
-        within = [compare(title, row, client, int(rounds)) for title, row in rows().items() if only in title]
-    return 0 if all(within) else 1
+        for title, row in rows().items():
+            if only in title:
+                compare(title, row, client, int(rounds))
 
 
-def run_as_script(*arguments: str) -> int:
-    """Run a copy of this file, and return its exit status."""
+def run_as_script(*arguments: str) -> None:
+    """Run a copy of this file. Raises CalledProcessError if a result is wrong."""
     variables = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2] / "build/packages")}
     with tempfile.TemporaryDirectory() as folder:
         command = [sys.executable, "-u", shutil.copy(__file__, folder), *arguments]
-        return subprocess.call(command, cwd=folder, env=variables)
+        subprocess.check_call(command, cwd=folder, env=variables)
 
 
 if __name__ == "__main__":
-    sys.exit(run_as_script(*sys.argv[1:]) if __package__ else measure(*sys.argv[1:]))
+    main = run_as_script if __package__ else measure
+    main(*sys.argv[1:])

@@ -86,7 +86,7 @@ class Check:
     def __str__(self) -> str:
         relation = ">=" if self.at_least else "<="
         noise = " ({:.2f} to {:.2f})".format(*self.noise) if self.noise else ""
-        verdict = "pass" if self._reaches(self.value) else "within noise" if self.passed else "FAIL"
+        verdict = "pass" if self._reaches(self.value) else "within noise" if self.passed else "missed"
         return f"{self.what} {self.value:.2f}{noise} {relation} {self.limit:g}: {verdict}"
 
 

@@ -7,6 +7,7 @@ input, it then prints the seconds of a short burst of calls.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import http.client
 import random
 import statistics
@@ -26,6 +27,8 @@ ROWS: Final = (
     "a chain of three",
     "a DAG with two branches",
     "a map of 10,000 tiny calls",
+    "a map of 2,000 dataclasses",
+    "a sweep of 12 tiny items",
     "1,000 futures",
     "200 new closures",
     "500 async calls",
@@ -34,6 +37,21 @@ ROWS: Final = (
     "one job",
     "one HTTP call",
 )
+scale = 0
+
+
+@dataclasses.dataclass
+class Point:
+    x: int
+    label: str
+
+
+def identity(x: Any) -> Any:
+    return x
+
+
+def scaled(x: int) -> int:
+    return scale * x
 
 
 def increment(x: Any) -> Any:
@@ -74,11 +92,17 @@ def bursts(client: ray_sched.Client) -> dict[str, tuple[Callable[[], object], in
     twice, total = client.function(double), client.function(add)
     branches = client.dag(lambda x: total(one(x), twice(x)), name="branches")
     array, smaller_array = np.zeros(100_000_000 // 8), np.zeros(20_000_000 // 8)
+    points = [Point(x, str(x)) for x in range(2000)]
     page = urllib.parse.urlsplit(client.group.url)
     headers = {"Authorization": f"Bearer {page.query.partition('=')[2]}", "Content-Type": "application/json"}
 
     def results(futures: list[Any]) -> list[Any]:
         return [future.result() for future in futures]
+
+    def sweep() -> None:
+        global scale
+        scale += 1
+        list(client.map(scaled, range(12)))
 
     def send_array() -> None:
         array[0] += 1  # so that no cache has these bytes
@@ -99,6 +123,8 @@ def bursts(client: ray_sched.Client) -> dict[str, tuple[Callable[[], object], in
         (lambda: chain(1).result(), 100),
         (lambda: branches(1).result(), 50),
         (lambda: list(client.map(increment, range(10_000))), 1),
+        (lambda: list(client.map(identity, points)), 1),
+        (sweep, 10),
         (lambda: results([one(x) for x in range(1000)]), 1),
         (lambda: results([client.submit(closure(random.random())) for _ in range(200)]), 1),
         (lambda: results([waiting(x) for x in range(500)]), 1),

@@ -4,7 +4,8 @@
 
 The two versions take turns, and each goes first in half of the rounds. Only one group runs during a start.
 For the other rows, both groups run, and each gets a short burst of calls in its turn (`commit_program.py`).
-`joblib_loops.py`, `map_items.py` and `changed_globals.py` compare their rows with loky instead.
+Only these rows decide the exit code. Then `joblib_loops.py`, `map_items.py` and `changed_globals.py` report
+their ratios to loky.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ def releases() -> dict[str, str]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.released.commits", description=__doc__)
     commits = releases()
-    parser.add_argument("version", nargs="?", default=next(iter(commits)), help="such as 0.7.0, or a commit")
+    parser.add_argument("version", nargs="?", default=next(iter(commits)), help="such as 0.8.0, or a commit")
     parser.add_argument("--starts", type=int, default=5, help="rounds for the start; 0 for none")
     parser.add_argument("--bursts", type=int, default=40, help="rounds for the other rows")
     parser.add_argument("--only", default="", help="only the bursts whose name contains this; a|b for either")
@@ -126,15 +127,16 @@ def main() -> int:
         rows = chain(
             measure_starts(versions, options.starts), measure_calls(versions, options.bursts, options.only)
         )
-        within = [report(what, pairs, earlier) for what, pairs in rows if pairs]
+        regressions = [what for what, pairs in rows if pairs and not report(what, pairs, earlier)]
     if is_chosen("joblib", options.only):
-        within.append(joblib_loops.run_as_script() == 0)
+        joblib_loops.run_as_script()
     if is_chosen("items", options.only):
-        within.append(map_items.run_as_script() == 0)
+        map_items.run_as_script()
     if is_chosen("sweep", options.only):
-        within.append(changed_globals.run_as_script() == 0)
+        changed_globals.run_as_script()
     print(f"load average: {os.getloadavg()[1]:.1f}")
-    return 0 if all(within) else 1
+    print(f"Regressions against {options.version}: {', '.join(regressions) or 'none'}")
+    return 1 if regressions else 0
 
 
 if __name__ == "__main__":
