@@ -3,15 +3,13 @@
     python -m benchmarks.scheduling.guesses cases
     python -m benchmarks.scheduling.guesses runs [--runs 50] [--longest-s 4]
 
-`cases` are inputs that mislead the scheduler. `runs` are those of `tests/world/plain_queue.py`, on one node
-with four executors, and are compared with its oracle, which needs one measured round trip for each call. Each
-run has new functions.
+`cases` are inputs that mislead the scheduler. `runs` are those of `tests/world/generated_runs.py`, on one
+node with four executors, and are compared with a plain queue. Each run has new functions.
 """
 
 from __future__ import annotations
 
 import argparse
-import itertools
 import multiprocessing
 import os
 import statistics
@@ -29,8 +27,8 @@ import ray_sched
 from benchmarks.harness.bench import Check, home_for_ray
 from benchmarks.harness.scheduler import Scheduler
 from benchmarks.scheduling.guess_tasks import Order, attempt, sleep
-from tests.world import plain_queue
-from tests.world.plain_queue import AT_ONCE_S, Attempt, Fault, Item, Phase, Run, Stage
+from tests.world import generated_runs, plain_queue
+from tests.world.generated_runs import AT_ONCE_S, Attempt, Fault, Item, Phase, Run, Stage
 
 IP: Final = "127.0.13.41"
 EXECUTORS: Final = 4
@@ -87,7 +85,7 @@ def _submit(
     client: ray_sched.Client, function: Any, phase: Phase, orders: list[Order]
 ) -> Callable[[], object]:
     """Submit a phase, and return a function that waits for its end."""
-    delay_s = plain_queue.RETRY_DELAY_S, plain_queue.RETRY_DELAY_S
+    delay_s = generated_runs.RETRY_DELAY_S, generated_runs.RETRY_DELAY_S
     function = function.options(detached=phase.shape == "jobs", retry_delay_s=delay_s, **phase.options)
     if phase.shape == "map":
         return partial(list, client.map(function, [tuple(order) for order in orders], errors="return"))
@@ -97,25 +95,18 @@ def _submit(
     return lambda: [each.exception() for each in futures]
 
 
-def _round_trip_s(client: ray_sched.Client) -> float:
-    """Return the median time of a call that does nothing."""
-    function = new_function(client, sleep)
-    began: list[float] = [function(0).result() for _ in range(10)]
-    return statistics.median(later - earlier for earlier, later in itertools.pairwise(began))
-
-
 def generated(client: ray_sched.Client, seeds: range, longest_s: float) -> Iterator[Check]:
-    ratios, failed = [], [0]
+    healthy, faulty, failed = [0.0], [0.0], [0]
     for seed in seeds:
-        run = plain_queue.draw(seed, longest_s=longest_s, layout=(EXECUTORS, EXECUTORS))
-        call_s, attempts = _round_trip_s(client), attempts_of(client, run)
-        worst = max(plain_queue.results_of(run, attempts, call_s), key=plain_queue.Result.ratio)
-        ratios.append(worst.ratio())
-        failed += map(partial(plain_queue.failed_before_avoided, run), run.stages, attempts)
-        if worst.ratio() > plain_queue.LIMIT:
-            print(f"seed {seed}: {worst}; load {os.getloadavg()[0]:.1f}", flush=True)
-    yield at_most(f"the worst of {len(seeds)} runs, times the oracle", max(ratios), plain_queue.LIMIT)
-    yield at_most("failed calls before an executor is avoided", max(failed), plain_queue.MAX_FAILED)
+        run = generated_runs.draw(seed, longest_s=longest_s, layout=(EXECUTORS, EXECUTORS))
+        attempts = attempts_of(client, run)
+        ratios = faulty if run.has_faults else healthy
+        ratios.append(plain_queue.compare(run, attempts).stage)
+        failed += map(partial(generated_runs.failed_before_avoided, run), run.stages, attempts)
+    misses = [f"{ratio:.1f}" for ratio in sorted(faulty) if ratio > plain_queue.LIMIT]
+    print(f"the ratios above {plain_queue.LIMIT} with faulty executors: {', '.join(misses) or 'none'}")
+    yield at_most("the worst run without faults, times the plain queue", max(healthy), plain_queue.LIMIT)
+    yield at_most("failed calls before an executor is avoided", max(failed), generated_runs.MAX_FAILED)
 
 
 # --- cases ---

@@ -1,12 +1,13 @@
 """A wrong guess about a run time, a broken executor or a reservation costs little."""
 
+import operator
 import random
 from collections import Counter
 
 import pytest
 
-from tests.world import plain_queue
-from tests.world.plain_queue import AT_ONCE_S, Fault, FaultyGroup, Item, Phase, Run, Stage
+from tests.world import generated_runs, plain_queue
+from tests.world.generated_runs import AT_ONCE_S, Fault, FaultyGroup, Item, Phase, Run, Stage
 from tests.world.working import WorkingGroup
 
 pytestmark = pytest.mark.heavy
@@ -15,8 +16,8 @@ GB = 10**9
 BROKEN = Fault("failing", from_s=0.0)
 
 
-def attempts_of(*phases, fault=plain_queue.NO_FAULT, **layout):
-    [attempts] = plain_queue.simulated(Run([Stage(phases, fault)], **layout))
+def attempts_of(*phases, fault=generated_runs.NO_FAULT, **layout):
+    [attempts] = generated_runs.simulated(Run([Stage(phases, fault)], **layout))
     return attempts
 
 
@@ -34,7 +35,7 @@ def test_calls_that_return_at_once_do_not_send_the_next_ones_to_one_executor(sha
         Phase([Item(seconds)] * count, shape) for count, seconds in [(3, 0.2), (20, AT_ONCE_S), (60, 0.2)]
     ]
     stages = [Stage([each]) for each in phases] if waits else [Stage(phases)]
-    assert max(each.ended_s for each in plain_queue.simulated(Run(stages))[-1]) <= 3.5
+    assert max(each.ended_s for each in generated_runs.simulated(Run(stages))[-1]) <= 3.5
 
 
 def test_a_failure_is_no_sample_of_the_run_time():
@@ -62,7 +63,7 @@ def test_after_a_slow_run_a_chain_moves_to_an_executor_that_was_faster():
     chain = Phase([Item(0.1), *[Item(0.1, parents=(number,)) for number in range(19)]], "graph")
     for slow in range(4):
         run = Run([warm_up, Stage([chain], Fault("slow", from_s=0.0))], faulty=[slow])
-        assert sum(each.executor == slow for each in plain_queue.simulated(run)[1]) <= 1
+        assert sum(each.executor == slow for each in generated_runs.simulated(run)[1]) <= 1
 
 
 # --- failures ---
@@ -85,7 +86,7 @@ def test_failing_fast_earns_no_work(count, fails_after_s):
 def test_invalid_inputs_do_not_excuse_the_failures_of_later_calls():
     invalid = Stage([Phase([Item(AT_ONCE_S, is_invalid=True)] * 200)])
     later = Stage([Phase([Item(0.2)] * 60, after_s=1)], BROKEN)
-    assert sum(each.executor == 1 for each in plain_queue.simulated(Run([invalid, later]))[1]) <= 10
+    assert sum(each.executor == 1 for each in generated_runs.simulated(Run([invalid, later]))[1]) <= 10
 
 
 def test_one_invalid_input_on_a_peer_does_not_excuse_a_broken_node():
@@ -117,7 +118,7 @@ def test_the_backoff_of_a_suspect_does_not_grow_while_it_takes_calls():
     invalid = Phase([Item(1, is_invalid=True)] * 20, after_s=0.1)
     first = Stage([Phase([Item(30)], function="g"), invalid])
     second = Stage([Phase([Item(10), *[Item(0.1)] * 10])])
-    attempts = plain_queue.simulated(Run([first, second], executors=2, per_node=2))
+    attempts = generated_runs.simulated(Run([first, second], executors=2, per_node=2))
     assert max(each.began_s for each in attempts[1]) <= 1.5
 
 
@@ -178,37 +179,80 @@ def test_a_chunk_holds_its_size_once():
 # --- generated runs ---
 
 
-RUNS = 100
-KNOWN_MISS = 1094
-NIGHTLY = [pytest.param(first, marks=pytest.mark.nightly) for first in range(RUNS, 2000, RUNS)]
+BOUNDS = 1.3, 2, 5
+RECORDED = {
+    40: {
+        "stages with faults": (5, 1, 1),
+        "phases with faults": (10, 5, 2),
+        "phases without faults": (1, 1, 1),
+    },
+    1000: {
+        "stages with faults": (103, 59, 26),
+        "phases with faults": (260, 141, 67),
+        "phases without faults": (58, 24, 10),
+    },
+}
+"""How many of the first runs have a ratio above each of `BOUNDS`. Lower a count when the scheduler improves.
+
+No limit can hold with faults: the queue never uses a faulty executor, but a scheduler has to try it first.
+"""
 
 
 def check_run(seed):
-    """No phase takes more than 1.3 times the oracle's time, plus the delays that `Result` explains."""
-    run = plain_queue.draw(seed)
-    attempts = plain_queue.simulated(run)
+    """Check the limits of a run, and return its ratios to the plain queue."""
+    run = generated_runs.draw(seed)
+    attempts = generated_runs.simulated(run)
     for stage, made in zip(run.stages, attempts, strict=True):
-        assert plain_queue.failed_before_avoided(run, stage, made) <= plain_queue.MAX_FAILED, seed
-    for result in plain_queue.results_of(run, attempts):
-        assert result.ratio() <= plain_queue.LIMIT, (seed, result)
+        assert generated_runs.failed_before_avoided(run, stage, made) <= generated_runs.MAX_FAILED, seed
+    ratios = plain_queue.compare(run, attempts)
+    assert run.has_faults or ratios.stage <= plain_queue.LIMIT, (seed, ratios)
+    return ratios
 
 
-@pytest.mark.parametrize("first", [0, *NIGHTLY])
-def test_a_phase_takes_little_longer_than_with_a_plain_queue(first):
-    for seed in sorted({*range(first, first + RUNS)} - {KNOWN_MISS}):
-        check_run(seed)
-
-
-@pytest.mark.xfail(
-    strict=True, reason="the backoff of a healthy node grows, as its trials get invalid inputs"
+@pytest.mark.parametrize(
+    "count",
+    [
+        pytest.param(40, marks=pytest.mark.slow),
+        pytest.param(1000, marks=[pytest.mark.nightly, pytest.mark.timeout(1800)]),
+    ],
 )
-def test_a_healthy_suspect_beside_a_slow_node_costs_little():
-    check_run(KNOWN_MISS)
+def test_the_ratios_to_a_plain_queue_are_no_worse_than_recorded(count):
+    found = {name: [] for name in RECORDED[count]}
+    for seed in range(count):
+        ratios = check_run(seed)
+        if generated_runs.draw(seed).has_faults:
+            found["stages with faults"].append(ratios.stage)
+            found["phases with faults"].append(ratios.phase)
+        else:
+            found["phases without faults"].append(ratios.phase)
+    counts = {name: [sum(ratio > bound for ratio in found[name]) for bound in BOUNDS] for name in found}
+    for name, recorded in RECORDED[count].items():
+        assert all(map(operator.le, counts[name], recorded)), counts
 
 
-@pytest.mark.parametrize("seed", [107, 548, 838, 983, 1083, 1176])
-def test_runs_that_have_misled_the_scheduler(seed):
-    check_run(seed)
+@pytest.mark.nightly
+def test_further_runs_without_faults_take_little_longer_than_with_a_plain_queue():
+    for seed in range(1000, 2000):
+        if not generated_runs.draw(seed).has_faults:
+            check_run(seed)
+
+
+def test_a_suspect_also_gets_a_trial_from_the_line_that_its_peers_run():
+    """The invalid calls have another size than the map, so they wait in another line."""
+    check_run(900)
+
+
+def test_the_plain_queue_has_retries_parents_sizes_and_faults():
+    def ends_s(*phases, fault=generated_runs.NO_FAULT):
+        return plain_queue.phase_ends_s(Run([], executors=4, per_node=2), Stage(phases, fault))
+
+    assert ends_s(Phase([Item(1)] * 9), Phase([Item(1)], after_s=5)) == [3, 6]
+    assert ends_s(Phase([Item(1), Item(2, parents=(0,)), Item(1)])) == [3]
+    invalid = Phase([Item(1, is_invalid=True), Item(9, parents=(0,))], options={"retries": 2})
+    assert ends_s(invalid) == [pytest.approx(3 + 2 * generated_runs.RETRY_DELAY_S)]
+    wide = Phase([Item(1)], options={"num_cpus": 2})
+    assert ends_s(Phase([Item(3)] * 3), wide, Phase([Item(1)])) == [3, 4, 4]
+    assert ends_s(Phase([Item(2)] * 4), fault=Fault("failing", from_s=0.0, until_s=1.0)) == [3]
 
 
 def test_no_scheduler_can_tell_invalid_inputs_from_a_broken_executor_beside_a_long_call():
@@ -217,13 +261,13 @@ def test_no_scheduler_can_tell_invalid_inputs_from_a_broken_executor_beside_a_lo
     def run_of(item, fault, faulty):
         return Run([Stage([Phase([Item(10)]), Phase([item] * 60)], fault)], 2, 2, faulty)
 
-    invalid = run_of(Item(AT_ONCE_S, is_invalid=True), plain_queue.NO_FAULT, ())
-    [with_invalid] = plain_queue.simulated(invalid)
+    invalid = run_of(Item(AT_ONCE_S, is_invalid=True), generated_runs.NO_FAULT, ())
+    [with_invalid] = generated_runs.simulated(invalid)
     [idle] = {0, 1} - {each.executor for each in with_invalid if each.phase == 0}
-    [with_broken] = plain_queue.simulated(run_of(Item(1), BROKEN, [idle]))
+    [with_broken] = generated_runs.simulated(run_of(Item(1), BROKEN, [idle]))
 
     seen = [each for each in with_broken if each.began_s < 9.9]
     assert seen == [each for each in with_invalid if each.began_s < 9.9]
-    assert sum(each.executor == idle for each in seen) <= plain_queue.MAX_FAILED
-    _, result = plain_queue.results_of(invalid, [with_invalid])
-    assert result.oracle_s < 0.01 and result.blind_s == pytest.approx(10, abs=0.01)
+    assert sum(each.executor == idle for each in seen) <= generated_runs.MAX_FAILED
+    assert plain_queue.phase_ends_s(invalid, invalid.stages[0])[1] < 0.01
+    assert end_of(with_invalid, phase=1) == pytest.approx(10, abs=0.01)
