@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from ray_sched import policy
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.call_data import CallData
-from ray_sched.core.calls.call import Call, count_of
+from ray_sched.core.calls.call import Call, Header, count_of
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.executors.availability import FAILURES_IN_A_ROW
 from ray_sched.core.executors.executor import Address, Executor
@@ -72,21 +72,34 @@ class _Streak:
     """When its last trial began or ended."""
     good_runs: int = 0
     """The good runs of peers since `tried_at`."""
-    was_compared: bool = False
-    """Whether a trial has followed a good run of a peer."""
+    was_compared: dict[Hashable, bool] = field(default_factory=dict)
+    """For each `Header.line` with a good run of a peer, whether a trial from that line has followed.
+
+    Calls of different sizes wait in separate lines. One line may have only invalid inputs, and get all
+    trials, while the peers run another one.
+    """
     lost_s: float = 0.0
     """How much longer than usual its last slow run took."""
 
-    def on_trial(self, now: float) -> None:
-        self.was_compared |= self.good_runs > 0
+    def on_good_peer(self, line: Hashable) -> None:
+        self.good_runs += 1
+        self.was_compared.setdefault(line, False)
+
+    def on_trial(self, line: Hashable, now: float) -> None:
+        if line in self.was_compared:
+            self.was_compared[line] = True
         self.tried_at, self.good_runs = now, 0
 
-    def trial_at(self) -> float:
+    def trial_at(self, line: Hashable) -> float:
+        """Return when a call of a line may be the next trial."""
+        if not self.was_compared.get(line, True):  # its inputs may differ from those of the streak
+            return self.tried_at
+        return self.backoff_end()
+
+    def backoff_end(self) -> float:
         backoff_s = FACTOR * (self.tried_at - self.held_since)
         if not self.good_runs:
             return self.tried_at + max(backoff_s, PATIENCE_S)
-        if not self.was_compared:  # the inputs may have changed since the streak began
-            return self.tried_at
         return self.tried_at + min(backoff_s, MAX_BACKOFF_S if self.good_runs >= MANY_RUNS else math.inf)
 
 
@@ -107,7 +120,7 @@ class _Streaks(dict[Address, _Streak]):
         if address in self:
             self._blame_inputs(self[address])
         for streak in {*self.suspects().values()}:
-            streak.good_runs += 1
+            streak.on_good_peer(call.header.line)
         self.proof += call.changed_at >= self.suspected_at
         if self.proof >= PROOF:
             self.limit = FAILURES_IN_A_ROW
@@ -116,7 +129,7 @@ class _Streaks(dict[Address, _Streak]):
         streak = self.setdefault(address, _Streak(now))
         streak.length += 1
         if streak.is_suspect:
-            streak.on_trial(now)
+            streak.on_trial(call.header.line, now)
             streak.is_outlier |= self.proof >= PROOF
             return streak
         self.proof = 0
@@ -251,13 +264,14 @@ class ExecutorHealth:
 
     # --- what the scheduler asks ---
 
-    def on_sent(self, name: str, executor: Executor, now: float) -> None:
+    def on_sent(self, header: Header, executor: Executor, now: float) -> None:
         """Note that an executor gets a call. For a suspect, that is a trial."""
+        name = header.name
         if self.is_suspect(name, executor):
             streak = self.suspected[executor.kind, name].suspects()[executor.address]
             if not self._is_held(streak, executor, name, now):
                 streak.held_since = now
-            streak.on_trial(now)
+            streak.on_trial(header.line, now)
 
     def may_be_broken(self, kind: str, name: str, address: Address) -> bool:
         """Return whether an executor is a failing suspect, or has just failed while most others have not."""
@@ -276,7 +290,8 @@ class ExecutorHealth:
             return False
         return executor.address in function.failing or executor.address in function.suspects()
 
-    def suspects(self, kind: str, name: str, now: float) -> Iterator[tuple[Executor, policy.Suspicion]]:
+    def suspects(self, kind: str, header: Header, now: float) -> Iterator[tuple[Executor, policy.Suspicion]]:
+        name = header.name
         if (function := self.suspected.get((kind, name))) is None:
             return
         for address, streak in function.suspects().items():
@@ -284,7 +299,7 @@ class ExecutorHealth:
                 continue
             is_failing = streak is function.failing.get(address)
             if self._is_held(streak, executor, name, now):
-                backoff_s = max(0.0, streak.trial_at() - now)
+                backoff_s = max(0.0, streak.trial_at(header.line) - now)
                 lost_s = streak.lost_s if streak.is_outlier else 0.0
                 yield executor, policy.Suspicion(is_failing, lost_s, backoff_s, not backoff_s)
             else:
@@ -318,7 +333,8 @@ class ExecutorHealth:
         for (kind, name), function in [*self.suspected.items()]:
             for streaks in function.failing, function.slow:
                 for address, streak in [*streaks.items()]:
-                    if address not in executors or now > max(streak.trial_at(), function.ran_at) + FORGET_S:
+                    forget_at = max(streak.backoff_end(), function.ran_at) + FORGET_S
+                    if address not in executors or now > forget_at:
                         del streaks[address]
                 streaks.keep_to(len(self._table.reporting[kind]) / 2)
             self._review(kind, name, function)

@@ -145,7 +145,7 @@ class ReadOnlyQueuedCall(ReadOnlyCall):
         health, views = self._preferences.health, self._views
         if not health.suspected:
             return {}
-        found = health.suspects(self._kind, self._call.header.name, views.now)
+        found = health.suspects(self._kind, self._call.header, views.now)
         return {views[executor]: suspicion for executor, suspicion in found}
 
     @property

@@ -53,7 +53,7 @@ class Ranker:
         """Return the executor for a call, or defer the call and return None."""
         assignment = self._choose(offer, function, now)
         if assignment is not None and self._health.suspected:
-            self._health.on_sent(offer.call.header.name, assignment.executor, now)
+            self._health.on_sent(offer.call.header, assignment.executor, now)
         return assignment
 
     def _choose(self, offer: Offer, function: str, now: float) -> Assignment | None:
