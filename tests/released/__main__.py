@@ -1,6 +1,6 @@
 """Runs the black-box tests and the documentation examples of a release against the present package.
 
-    python -m tests.released [--release 0.7.0] [options of pytest]
+    python -m tests.released [--release 0.8.0] [options of pytest]
 
 The release's tests, manual and examples come from git. `releases.yaml` names its commit, and lists each test
 that may fail, with the reason. Any other failure is a broken promise: programs of a release keep working.
@@ -27,8 +27,6 @@ TAKEN = ("tests", "docs", "examples", "benchmarks", "README.md", "pyproject.toml
 """All that the tests read. The present package takes the place of the release's own."""
 BLACK_BOX = ("tests/system", "tests/programs", "tests/apps", "tests/wire")
 """These use a real group through the API, the commands, HTTP and the wire protocol."""
-OF_INTERNAL_PARTS = ("tests/actors/in_process.py", "tests/system/web_page/fake_group.py")
-"""These have no test, and build groups from parts that have changed. The present files replace them."""
 
 
 def reworded(text: str, phrases: dict[str, str] = REWORDED) -> str:
@@ -53,8 +51,6 @@ def extract(commit: str, moved: dict[str, str], folder: Path) -> None:
     (folder / "build/packages").symlink_to(ROOT / "build/packages")
     (folder / "ray_sched").symlink_to(ROOT / "ray_sched")  # some tests read the package's files
     shutil.copy(HERE / "plugin.py", folder / "tests/released_plugin.py")
-    for file in OF_INTERNAL_PARTS:
-        shutil.copy(ROOT / file, folder / file)
 
 
 def main() -> None:

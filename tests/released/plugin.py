@@ -13,11 +13,6 @@ import yaml
 RELEASE = yaml.safe_load((Path(__file__).parents[1] / "release.yaml").read_text())
 
 
-def pytest_configure(config):
-    # The release ignores this warning, too, in the words of Python before 3.14.
-    config.addinivalue_line("filterwarnings", "ignore:Exception ignored while finalizing socket .*family=2")
-
-
 def pytest_sessionstart():
     for former, present in RELEASE.get("moved", {}).items():
         sys.modules[former] = importlib.import_module(present)

@@ -36,9 +36,15 @@ TIMES = {
     "jobs": ["accepted_at", "due_at", "started_at", "ended_at", "expires_at"],
 }
 
+IS_THEIR_PYTHON = sys.version_info[:2] == (3, 11)
 runs_bytecode = pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11), reason="the stores have bytecode of 3.11: run `make test-stores`"
+    not IS_THEIR_PYTHON, reason="the stores have bytecode of 3.11: run `make test-stores`"
 )
+# `make test-stores` runs all tests of each store. With another Python, CI opens only the latest.
+CASES = [
+    pytest.param(each, marks=() if IS_THEIR_PYTHON or each == VERSIONS[-1] else pytest.mark.nightly)
+    for each in VERSIONS
+]
 
 
 class Opened(NamedTuple):
@@ -70,7 +76,7 @@ def unpack(version: str, folder: Path) -> None:
                 store.execute(f"UPDATE {table} SET {column} = {column} + ? WHERE {column} > 0", (age_s,))
 
 
-@pytest.fixture(scope="module", params=VERSIONS)
+@pytest.fixture(scope="module", params=CASES)
 def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Opened]:
     folder, host = tmp_path_factory.mktemp("old"), host_of(request.param)
     unpack(request.param, folder)
@@ -128,7 +134,7 @@ def test_functions(old: Opened) -> None:
     if old.minor >= 3:
         results["declared"] = 101
     if old.minor >= 8:
-        results |= {"reducers": 20, "nonlocal": 4, "common object": True}
+        results |= {"reducers": 20, "generic model": 42, "nonlocal": 4, "common object": True}
     assert {name: old.client.function(name)().result(WAIT_S) for name in results} == results
     if old.minor == 2:
         assert ray_sched.RemoteFunction(old.client, old.client.get("template"))([7], 6).result(WAIT_S) == 42

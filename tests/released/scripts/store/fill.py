@@ -11,6 +11,7 @@ from pathlib import Path
 
 import helpers
 import numpy as np
+import pydantic
 
 import ray_sched
 from ray_sched import library
@@ -50,6 +51,14 @@ class Level(int, enum.Enum):
 class Pair(typing.NamedTuple):
     level: Level
     count: int
+
+
+Cents = typing.NewType("Cents", int)
+T = typing.TypeVar("T")
+
+
+class Box(pydantic.BaseModel, typing.Generic[T]):
+    content: T
 
 
 class OutOfStockError(Exception):
@@ -167,6 +176,7 @@ def store_functions():
         add, get = closures_with_one_variable()
         helpers.PRICES = helpers.CATALOG["prices"] = [helpers.Price(7)]
         functions["reducers"] = lambda: Pair(Level.LOW, 2).level * 2
+        functions["generic model"] = lambda: Box[Cents](content="21").content * 2
         functions["nonlocal"] = lambda: add(4) or get()
         functions["common object"] = helpers.has_one_list
     for name, function in functions.items():
