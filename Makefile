@@ -1,26 +1,30 @@
 # All commands for people and CI. Each installs what it needs, by the rules in requirements/install.mk.
+#   make install         install the package into .venv, with a Python that Ray supports
 #   make demo            start a cluster, run functions and a DAG, stop it
 #   make check           check style, types, generated code and documentation
 #   make test-quick      run the tests that need no process, without the long searches
 #   make test            run test-local, and the tests that are marked neither `slow` nor `nightly`
 #                        (MARKS=slow runs the tests with that mark instead; ARGS="tests/core -k name" goes to pytest)
-#   make nightly         run the tests that are marked `nightly`, test-released, Python 3.12, and the long random searches
+#   make nightly         run all that .ci/run leaves out
+#
+# Tests with Python 3.11 and the lowest dependencies:
+#   make test-local      run the tests of Ray's own local mode, and the black-box tests on a local group
+#   make test-stores     run the functions and jobs in the stores of all releases
+#   make test-lowest     run the version-sensitive tests (QUICK=1: only those that `make test` runs, too)
 #
 # Tests that need another environment:
-#   make test-local      run the black-box tests on a local group, and the tests of Ray's own local mode with Ray 2.53
-#   make test-metrics    run the tests of metrics and `ray list`, with ray[default]
-#   make test-deploy     run the commands of the deployment files in simulated containers
 #   make test-cluster    run `ray up` on simulated machines, and reboot them (QUICK=1 for a subset)
-#   make test-lowest     run the version-sensitive tests on the wheel, with the lowest Python and dependencies
-#   make test-latest     the same with the newest Python and dependencies (UNBOUNDED=1: beyond our upper bounds)
-#   make test-stores     run the functions and jobs in the stores of all releases, with their Python 3.11
+#   make test-deploy     run the commands of the deployment files in simulated containers
+#   make test-metrics    run the tests of metrics and `ray list`, with ray[default]
+#   make test-latest     run the version-sensitive tests on the wheel, with the newest dependencies
+#                        (LATEST_PYTHON=3.12 for another Python; UNBOUNDED=1: beyond our upper bounds)
 #   make test-released   run the black-box tests and examples of the last release on this code
 #
 # Searches and measurements:
 #   make faults          kill processes and fill the memory for SECONDS=120, and simulate SEEDS=1000 groups starting at SEED=1
 #   make fuzz            send random messages to every kind of port, for SECONDS=60 each
 #   make bench           run the benchmarks (ARGS=--quick for the main rows)
-#   make bench-released  compare the main benchmarks with the last release, in 3 to 6 minutes
+#   make bench-released  fail if a main benchmark is slower than in the last release, and report the ratios to loky
 #
 # Files:
 #   make docs            build the documentation: build/site/index.html
@@ -35,8 +39,11 @@
 include requirements/install.mk
 
 .DEFAULT_GOAL := check
-.PHONY: demo check test test-quick nightly test-local test-metrics test-deploy test-cluster test-lowest test-latest \
+.PHONY: install demo check test test-quick nightly test-local test-metrics test-deploy test-cluster test-lowest test-latest \
 	test-stores test-released faults fuzz bench bench-released docs build lock proto reference page prepare clean
+
+install: $(VENV)/.installed
+	@echo "To use it, run: source $(abspath $(BIN))/activate"
 
 demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py
@@ -106,48 +113,55 @@ test-quick: $(VENV)/.installed-dev
 nightly: export SEED ?= $(shell date +%y%j)000
 nightly:
 	$(MAKE) --no-print-directory --keep-going MARKS=nightly LATEST_PYTHON=3.12 \
-		test test-released test-latest test-deploy test-cluster faults fuzz
+		test test-released test-lowest test-latest test-metrics test-deploy test-cluster faults fuzz
 
 LOCAL_TESTS := tests/local_mode tests/core/scheduling/test_dispatch.py tests/core/pins/test_pinning.py tests/core/catalog/test_updates.py
 IN_BOTH_MODES := $(addprefix tests/system/test_,$(addsuffix .py,api work generators batches shared_values cloudburst_api))
 
 # Ray 2.53 leaves files open.
-test-local: $(LOCAL_VENV)/.installed $(VENV)/.installed-dev
-	$(LOCAL_VENV)/bin/python -m pytest -q -W ignore::ResourceWarning $(LOCAL_TESTS)
-	LOCAL_GROUP=1 $(BIN)/python -m pytest -q $(PLUGINS) -m "$(FAST)" $(IN_BOTH_MODES)
+LOWEST_PYTEST := $(LOWEST_VENV)/bin/python -m pytest -W ignore::ResourceWarning
+
+test-local: $(LOWEST_VENV)/.installed $(VENV)/.installed-dev
+	$(LOWEST_PYTEST) -q $(PLUGINS) $(LOCAL_TESTS)
+	LOCAL_GROUP=1 $(BIN)/python -m pytest -q $(PLUGINS) -m "$(or $(MARKS),$(FAST))" $(IN_BOTH_MODES)
+
+test-stores: $(LOWEST_VENV)/.installed
+	$(LOWEST_PYTEST) -q $(PLUGINS) tests/released/test_stores.py $(ARGS)
 
 test-metrics: $(METRICS_VENV)/.installed
 	$(METRICS_VENV)/bin/python -m pytest -q $(PLUGINS) $(METRICS_TESTS)
 
-test-deploy: $(VENV)/.installed-dev $(FOR_CONTAINERS)
-	$(BIN)/python -m pytest $(PLUGINS) --timeout=1200 -m "$(or $(MARKS),not nightly)" $(DEPLOY_TESTS) $(ARGS)
+test-deploy: $(VENV)/.installed-dev $(LOWEST_VENV)/.installed
+	$(BIN)/python -m pytest $(PLUGINS) --timeout=1200 $(DEPLOY_TESTS) $(ARGS)
 
 test-cluster: $(VENV)/.installed-dev $(FOR_MACHINES) $(if $(QUICK),,$(FOR_KUBERNETES))
 	$(BIN)/python -m pytest $(PLUGINS) --timeout=1200 -m "$(if $(QUICK),not nightly)" $(CLUSTER_TESTS) $(ARGS)
 
 # What depends on the version of Python or of a library: pickles, captured code, the executor, the web server,
-# thread counts, spans, autoscalers, Django, Dask and joblib. The tests in `programs` share one real group.
+# thread counts, spans, autoscalers, Django, Dask and joblib. The programs share one real group.
 VERSION_TESTS := tests/serialization tests/code tests/releases tests/runtime/test_served.py \
 	tests/executor/run tests/executor/code tests/web \
 	tests/client/test_versions.py tests/core/jobs tests/kvs/test_client.py tests/cli/test_arguments.py \
 	$(addprefix tests/executor/,$(addsuffix .py,test_spans process/test_call_settings process/test_thread_settings)) \
 	tests/deploy/test_autoscaler.py \
-	$(addprefix tests/wire/test_,$(addsuffix .py,channels local_channels ports vectors)) \
+	$(addprefix tests/wire/test_,$(addsuffix .py,channels local_channels ports vectors))
+VERSION_PROGRAMS := \
 	$(addprefix tests/programs/test_,$(addsuffix .py,kinds_of_code modules scripts dask joblib frameworks pytest_plugin))
 
-# $(call test-versions,ENVIRONMENT) installs the wheel, and runs the tests in a folder without the package's source.
+# $(call test-versions,PYTEST)
 define test-versions
-	$(call pip,$(1),install --quiet --force-reinstall --no-deps --no-index $(WHEEL)/*.whl)
-	rm -rf $(1)/work && mkdir $(1)/work && cp -r tests benchmarks docs examples requirements deploy cluster.yaml pyproject.toml $(1)/work
-	$(1)/bin/python --version
-	cd $(1)/work && ../bin/python -m pytest $(PARALLEL) -W ignore::ResourceWarning $(or $(ARGS),-m "$(FAST)" $(VERSION_TESTS))
+	$(1) $(PARALLEL) $(or $(ARGS),-m "$(if $(QUICK),$(FAST),not nightly)" $(VERSION_TESTS))
+	$(if $(QUICK)$(ARGS),,$(1) $(PLUGINS) $(VERSION_PROGRAMS))
 endef
 
-test-lowest: $(LOWEST_VENV)/.installed $(WHEEL)/.built
-	$(call test-versions,$(LOWEST_VENV))
+test-lowest: $(LOWEST_VENV)/.installed
+	$(call test-versions,$(LOWEST_PYTEST))
 
 # Print the names of a list of requirements, without their versions.
 NAMES := sed -n 's/==.*//p'
+
+# The tests run in a folder without the package's source, so that they use the wheel.
+LATEST_WORK := $(LATEST_VENV)/work
 
 # No lock file: this environment is what a user gets today.
 test-latest: export RAY_SCHED_ANY_RAY := $(UNBOUNDED)
@@ -157,10 +171,10 @@ ifdef UNBOUNDED
 	$(call upgrade,$(LATEST_VENV),$$($(call pip,$(LATEST_VENV),freeze) | $(NAMES)))
 endif
 	$(call pip,$(LATEST_VENV),freeze) | xargs
-	$(call test-versions,$(LATEST_VENV))
-
-test-stores: $(WHEEL)/.built
-	$(MAKE) --no-print-directory test-latest LATEST_PYTHON=$(OLDER_PYTHON) ARGS=tests/released/test_stores.py
+	$(call pip,$(LATEST_VENV),install --quiet --force-reinstall --no-deps --no-index $(WHEEL)/*.whl)
+	rm -rf $(LATEST_WORK) && mkdir $(LATEST_WORK)
+	cp -r tests benchmarks docs examples requirements deploy cluster.yaml pyproject.toml $(LATEST_WORK)
+	$(call test-versions,cd $(LATEST_WORK) && ../bin/python -m pytest -W ignore::ResourceWarning)
 
 test-released: $(VENV)/.installed-dev $(PACKAGES)/.installed
 	$(BIN)/python -m tests.released $(if $(RELEASE),--release $(RELEASE)) $(PLUGINS) -n $(JOBS) $(ARGS)
@@ -217,14 +231,11 @@ lock: $(VENV)/.installed-dev
 	$(call compile,run,--constraint requirements/dev.txt)
 	$(call compile,docs,--constraint requirements/dev.txt --extra docs)
 	$(call compile,packages,--constraint requirements/dev.txt,h5netcdf h5py pandas tables xarray zarr)
-	$(LOCK_LOWEST)
-
-LOCK_LOWEST = $(UV_COMPILE) --resolution lowest-direct --extra version-tests \
-	--output-file requirements/lowest.txt pyproject.toml
+	$(call compile,lowest,--resolution lowest-direct --extra version-tests)
 
 # $(call compile,LOCK,OPTIONS,PACKAGES): without packages, those of pyproject.toml and the build tools.
-compile = printf '%s\n' $(or $(3),setuptools) | $(UV_COMPILE) $(2) --output-file requirements/$(1).txt $(if $(3),,pyproject.toml) -
-UV_COMPILE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version $(OLDER_PYTHON) --generate-hashes \
+compile = printf '%s\n' $(or $(3),'setuptools>=77') | $(UV_COMPILE) $(2) --output-file requirements/$(1).txt $(if $(3),,pyproject.toml) -
+UV_COMPILE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version $(LOWEST_PYTHON) --generate-hashes \
 	--no-emit-index-url --no-annotate --custom-compile-command "make lock"
 
 proto: $(VENV)/.installed-dev
@@ -236,8 +247,7 @@ reference: $(VENV)/.installed
 page: web/node_modules/.package-lock.json
 	OUT=../$(PAGE) npm --prefix web run --silent build
 
-prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(LOCAL_VENV)/.installed $(FOR_PAGE) \
-	$(FOR_CONTAINERS) $(WHEEL)/.built $(LOWEST_VENV)/.installed $(LATEST_VENV)/bin/python $(FOR_MACHINES)
+prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(LOWEST_VENV)/.installed $(FOR_PAGE) $(FOR_MACHINES)
 
 clean:
 	rm -rf .cache .venv .venv-* web/node_modules build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

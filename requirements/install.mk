@@ -27,10 +27,11 @@ install-project = $(call pip,$(1),install $(PROJECT))
 # These libraries are over half of Ray's code. Nothing here imports them, so they get no bytecode.
 NOT_COMPILED := site-packages/ray/(air|data|llm|rllib|serve|train|tune)/
 
-# The version of the bytecode in tests/released/stores. Ray 2.53, the last with a local mode, has a build for it.
-OLDER_PYTHON := 3.11
+# The lowest Python and dependencies. Its Ray is the last with a local mode, and its Python runs the bytecode in
+# tests/released/stores.
+LOWEST_PYTHON := 3.11
+LOWEST_VENV := .venv-lowest
 
-LOCAL_VENV := .venv-local-mode
 METRICS_VENV := .venv-metrics
 
 # `MACHINE` is a bare Debian on which `cluster.yaml` has installed the project.
@@ -38,15 +39,11 @@ KUBERNETES := build/kubernetes
 MACHINE := build/machine/installed
 DEBIAN := build/machine/bootstrapped
 
-# For a program with another version of Python than the executors, from conda-forge.
-OTHER_PYTHON := build/other-python
 CONDA := $(firstword $(shell command -v micromamba) $(shell command -v conda))
 
 # For tests with packages outside of the environment.
 PACKAGES := build/packages
 
-LOWEST_PYTHON := 3.10
-LOWEST_VENV := .venv-lowest
 LATEST_PYTHON := $(PYTHON_VERSION)
 LATEST_VENV := .venv-latest-$(LATEST_PYTHON)
 
@@ -55,7 +52,6 @@ WHEEL := build/wheel-to-test
 
 # These are installed only if the machine has the programs for that. Tests that need a missing one are skipped.
 FOR_PAGE := $(if $(shell command -v npm),web/node_modules/.package-lock.json)
-FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(and $(shell command -v mmdebstrap),$(filter 0,$(shell id -u))),$(MACHINE))
 FOR_KUBERNETES := $(if $(CONDA),$(KUBERNETES)/bin/kube-apiserver)
 
@@ -64,7 +60,7 @@ web/node_modules/.package-lock.json: web/package-lock.json
 	@touch $@
 
 # These need no pip of their own, which would take seconds to install.
-$(addsuffix /bin/python,$(LOCAL_VENV) $(LOWEST_VENV) $(LATEST_VENV)): %/bin/python:
+$(addsuffix /bin/python,$(LOWEST_VENV) $(LATEST_VENV)): %/bin/python:
 	$(PYTHON) -m venv --without-pip $*
 
 # Some systems have Python without `ensurepip`.
@@ -102,18 +98,13 @@ $(PACKAGES)/.installed: requirements/packages.txt | $(BIN)/uv
 	$(call install,$(VENV),packages,--target $(PACKAGES))
 	@touch $@
 
-# After the main environment, because setuptools writes into one folder for both.
-$(LOCAL_VENV)/.installed: requirements/local-mode.txt pyproject.toml | $(LOCAL_VENV)/bin/python $(VENV)/.installed
-	$(call install,$(LOCAL_VENV),local-mode)
-	$(call install-project,$(LOCAL_VENV))
-	@touch $@
-
-$(LOCAL_VENV)/bin/python: PYTHON = $(shell .ci/find-python $(OLDER_PYTHON) $(UV))
 $(LOWEST_VENV)/bin/python: PYTHON = $(shell .ci/find-python $(LOWEST_PYTHON) $(UV))
 $(LATEST_VENV)/bin/python: PYTHON = $(shell .ci/find-python $(LATEST_PYTHON) $(UV))
 
-$(LOWEST_VENV)/.installed: requirements/lowest.txt | $(BIN)/uv $(LOWEST_VENV)/bin/python
+# After the main environment, because setuptools writes into one folder for both.
+$(LOWEST_VENV)/.installed: requirements/lowest.txt pyproject.toml | $(LOWEST_VENV)/bin/python $(VENV)/.installed
 	$(call install,$(LOWEST_VENV),lowest)
+	$(call install-project,$(LOWEST_VENV))
 	@touch $@
 
 # From a copy, because setuptools would add the files that an earlier build has left.
@@ -138,13 +129,6 @@ $(MACHINE): $(DEBIAN) $(wildcard cluster*.yaml deploy/*) requirements/cluster.tx
 # Without it, its test is skipped.
 $(KUBERNETES)/bin/kube-apiserver:
 	-$(CONDA) create --quiet --yes --prefix $(KUBERNETES) --channel conda-forge kubernetes-server etcd
-
-# Without it, its test is skipped. `.ci/find-python` takes the same lock, because both write to conda's cache.
-$(OTHER_PYTHON)/.installed: requirements/run.txt | $(BIN)/uv
-	rm -rf $(@D)
-	-version=$$($(BIN)/python -c 'import sys; print("{}.{}".format(*sys.version_info))') && \
-		flock $(CONDA) $(CONDA) create --quiet --yes --prefix $(@D) --channel conda-forge "python<3.15,!=$$version.*" && \
-		$(call install,$(@D),run) && touch $@
 
 # The main environment with ray[default]. Hard links save a second installation, and bring the bytecode along.
 $(METRICS_VENV)/.installed: requirements/cluster.txt $(VENV)/.installed-dev

@@ -27,12 +27,10 @@ jobs:
       matrix:
         include:
           - { target: check demo test }
-          - { target: 'test test-metrics MARKS="slow and not nightly"', as_root: true }
-          - { target: test-deploy test-cluster QUICK=1, as_root: true }
-          - { target: test-lowest test-stores }
-          - { target: test-latest LATEST_PYTHON=3.12 }
-          - { target: test-latest LATEST_PYTHON=3.13 }
-          - { target: test-latest }
+          - { target: 'test MARKS="slow and not nightly"', as_root: true }
+          - { target: test-cluster QUICK=1, as_root: true }
+          - { target: test-stores test-lowest QUICK=1 }
+          - { target: test-latest QUICK=1 LATEST_PYTHON=3.13 }
     steps:
       - uses: actions/checkout@v6
       - uses: ./.github/make

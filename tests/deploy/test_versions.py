@@ -69,7 +69,7 @@ def test_the_package_allows_the_versions_of_ray_that_are_accepted() -> None:
     (ray,) = (each for each in DECLARED if each.name == "ray" and not each.marker)
     bounds = {spec.operator: spec.version for spec in ray.specifier}
     assert bounds == {">=": OLDEST_RAY, "<": upper(NEWEST_RAY)}
-    assert release(locked("local-mode")["ray"])[:2] == release(local.LAST_VERSION)
+    assert release(locked("lowest")["ray"])[:2] == release(local.LAST_VERSION)
 
 
 def test_every_dependency_has_an_upper_bound_that_the_locked_version_reaches() -> None:

@@ -12,6 +12,8 @@ from typing import Final
 
 from tests.deploy.played.containers import GROUP_ID, OWN_TMP, ROOT, USER_ID
 
+OTHER_PYTHON: Final = ROOT / ".venv-lowest/bin/python"
+"""For a program whose version of Python differs from that of the executors."""
 PROGRAMS: Final = ("ray", "ray-sched", "python")
 
 
@@ -46,7 +48,10 @@ class Image:
             program.write_text(f'#!/bin/sh\nexec {Path(sys.executable).with_name(name)} "$@"\n')
             program.chmod(0o755)
         users.write_text(f"{self._only('USER')}:x:{USER_ID}:{GROUP_ID}::{self.home}:/bin/sh\n")
-        read_only = dict.fromkeys((Path("/usr"), Path("/etc"), ROOT, Path(sys.prefix), Path(sys.base_prefix)))
+        pythons = [Path(sys.prefix), Path(sys.base_prefix)]
+        if OTHER_PYTHON.exists():
+            pythons.append(OTHER_PYTHON.resolve().parents[1])
+        read_only = dict.fromkeys((Path("/usr"), Path("/etc"), ROOT, *pythons))
         above = sorted({parent for path in [*read_only, self.home] for parent in path.parents} - {Path("/")})
         return [
             *OWN_TMP,  # first, because the clone may be in that folder

@@ -13,10 +13,10 @@ from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.store import Store
 from ray_sched.serialization.values import loads
 from tests.deploy.played.compose import Compose
-from tests.deploy.played.containers import ROOT, Network, skip_unless_possible
+from tests.deploy.played.containers import Network, skip_unless_possible
+from tests.deploy.played.image import OTHER_PYTHON
 
 USE = "import ray_sched; client = ray_sched.connect('scheduler'); "
-OTHER_PYTHON = ROOT / "build/other-python"
 
 
 @pytest.fixture(scope="module")
@@ -61,12 +61,12 @@ def test_a_group_and_its_client_in_containers(services: Compose) -> None:
 
 
 def test_a_program_with_another_version_of_python(services: Compose) -> None:
-    if not (OTHER_PYTHON / ".installed").exists():
-        pytest.skip("there is no other version of Python: install micromamba or conda, then make test-deploy")
+    if not OTHER_PYTHON.exists():
+        pytest.skip("there is no other version of Python: make test-deploy installs it")
     scheduler = services.containers["scheduler"]
     scheduler.execute(["python", "-c", USE + "client.function(lambda x: x + 1, name='of-the-other-version')"])
     program = Path(__file__).parent / "program/main.py"
-    assert scheduler.execute([f"{OTHER_PYTHON}/bin/python", str(program), "scheduler"]) == "done\n"
+    assert scheduler.execute([str(OTHER_PYTHON), str(program), "scheduler"]) == "done\n"
 
 
 def test_it_stops_at_sigterm_and_its_volume_has_the_store(services: Compose, folder: Path) -> None:
