@@ -91,6 +91,7 @@ def folders_used_by(file: Path) -> set[str]:
     }
 
 
+@pytest.mark.slow
 def test_no_folder_imports_one_above_it() -> None:
     layer_of = {package: number for number, layer in enumerate(LAYERS) for package in layer}
     files = {file: file.relative_to(ROOT).parts[0].removesuffix(".py") for file in ROOT.rglob("*.py")}
@@ -178,6 +179,7 @@ def test_no_class_name_is_used_twice() -> None:
     assert not [name for name, count in names.items() if count > 1 and not name.startswith("_")]
 
 
+@pytest.mark.slow
 def test_the_handle_of_an_actor_does_not_load_its_parts() -> None:
     """Ray imports an actor's class in each process that has its handle."""
     code = """
@@ -193,6 +195,7 @@ print(*sys.modules)
     assert {*loaded.split()} & {f"ray_sched.{part}" for part in parts} == set()
 
 
+@pytest.mark.slow
 def test_the_tests_build_the_scheduler_in_one_place() -> None:
     """A second harness would need its own copy of what is around the handler."""
     tests, built = Path(__file__).parent, re.compile(r"\bCall(Owner|Handler)\(")
@@ -225,6 +228,7 @@ def test_no_test_module_is_imported() -> None:
     assert not found, "move what tests share into a support module beside them, or into conftest.py"
 
 
+@pytest.mark.slow
 def test_long_programs_are_files_and_not_strings() -> None:
     """Ruff does not check the code in a string."""
     code = "import os\n" * 11
@@ -236,6 +240,7 @@ def test_long_programs_are_files_and_not_strings() -> None:
     assert not found, "move these programs into files, in a folder `scripts` beside the test"
 
 
+@pytest.mark.slow
 def test_clients_and_executors_import_neither_ray_nor_the_schedulers_state() -> None:
     """Each of these modules would delay the start of every program and executor."""
     program = (
@@ -245,6 +250,7 @@ def test_clients_and_executors_import_neither_ray_nor_the_schedulers_state() -> 
     assert not loaded & {"ray", "ray_sched.core.scheduling", "ray_sched.core.values.blobs"}
 
 
+@pytest.mark.slow
 def test_an_executor_starts_with_the_client_and_without_opentelemetry() -> None:
     """A lazy import of the client would count against a call's time limit, again after each restart."""
     program = "import sys, ray_sched.executor.executor_server; print(*sys.modules)"

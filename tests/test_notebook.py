@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 
-@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.usefixtures("without_extras")
+@pytest.mark.nightly
 def test_the_result_and_the_prints_are_below_their_cell(tmp_path):
     notebook = Path(shutil.copy(Path(__file__).parents[1] / "examples/sweep.ipynb", tmp_path))
     command = [Path(sys.executable).with_name("jupyter-execute"), "--inplace", notebook]

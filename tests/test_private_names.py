@@ -94,6 +94,7 @@ def foreign_names(nodes: list[ast.AST], own: Set[str]) -> set[str]:
     return {*filter(is_private, found)} - DOCUMENTED
 
 
+@pytest.mark.slow
 def test_private_names_of_other_packages_are_only_in_their_modules() -> None:
     files = [file for file in ROOT.rglob("*.py") if not file.stem.endswith(("_internals", "_pb2"))]
     trees = {file.relative_to(ROOT): nodes_of(file.read_text()) for file in files}

@@ -90,6 +90,7 @@ SORTS: dict[str, tuple[Any, Any]] = {
 
 @pytest.mark.parametrize("is_step", [False, True])
 @pytest.mark.parametrize("sort", SORTS)
+@pytest.mark.slow
 def test_each_attempt_runs_within_a_context(client: Any, tmp_path: Path, sort: str, is_step: bool) -> None:
     log, (function, around) = tmp_path / "log", SORTS[sort]
     step = client.function(function, around=partial(around, log), batch_size=2 if "batch" in sort else None)

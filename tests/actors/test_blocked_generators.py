@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from ray_sched.wire.codec import MAX_UNREAD_ITEMS
 from tests.actors.neighbours import Neighbours
 from tests.waiting import WAIT_S
@@ -16,6 +18,7 @@ def endless() -> Iterator[int]:
     yield from itertools.count()
 
 
+@pytest.mark.slow
 def test_the_only_executor_runs_calls_beside_blocked_generators(tmp_path: Path) -> None:
     with ExitStack() as stack:
         neighbours = Neighbours(stack, tmp_path)

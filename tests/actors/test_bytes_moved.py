@@ -54,7 +54,7 @@ from tests.actors.moved_bytes import (
 from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = [pytest.mark.slow, needs_linux]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, needs_linux]
 
 
 def test_futures_move_nothing(machine: Machine) -> None:

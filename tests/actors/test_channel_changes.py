@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import ExitStack, closing
 from unittest import mock
 
+import pytest
+
 import ray_sched
 from ray_sched.cluster import names
 from ray_sched.config import Config
@@ -15,6 +17,7 @@ from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
 
+@pytest.mark.slow
 def test_calls_go_on_from_local_channels_to_zeromq_and_back(tmp_path):
     config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(tmp_path)})
     runs = tmp_path / "runs"

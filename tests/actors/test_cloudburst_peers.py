@@ -37,6 +37,7 @@ def neighbours(tmp_path: Path) -> Iterator[Neighbours]:
         yield Neighbours(stack, tmp_path)
 
 
+@pytest.mark.slow
 def test_the_management_node_survives_one_shot_calls_and_deleted_dags(neighbours: Neighbours) -> None:
     neighbours.native_executor()
     client = neighbours.client
@@ -51,6 +52,7 @@ def test_the_management_node_survives_one_shot_calls_and_deleted_dags(neighbours
     assert sorted((each.name, len(each.runtime)) for each in reported) == [("increase", 0), ("increase", 1)]
 
 
+@pytest.mark.slow
 def test_only_an_executor_that_was_told_to_depart_answers_the_management_node(neighbours: Neighbours) -> None:
     departed = threading.Semaphore(0)
     idle, _ = (neighbours.native_executor(tid, on_departed=departed.release) for tid in range(2))
@@ -61,6 +63,7 @@ def test_only_an_executor_that_was_told_to_depart_answers_the_management_node(ne
     assert neighbours.management.mailbox.wait_for("depart") == [HOST.encode()]
 
 
+@pytest.mark.slow
 def test_an_executor_that_is_stopped_tells_a_cloudburst_scheduler(neighbours: Neighbours) -> None:
     neighbours.native_executor().stop()
     neighbours.scheduler.wait_for("status", where=lambda status: not status.running)
@@ -68,6 +71,7 @@ def test_an_executor_that_is_stopped_tells_a_cloudburst_scheduler(neighbours: Ne
     assert running[0] and running == sorted(running, reverse=True)
 
 
+@pytest.mark.slow
 def test_an_executor_that_ray_places_serves_only_a_native_scheduler(neighbours: Neighbours) -> None:
     neighbours.native_executor(ports.FIRST_PLACED)
     assert neighbours.client.submit(abs, -1).result(WAIT_S) == 1
@@ -75,6 +79,7 @@ def test_an_executor_that_ray_places_serves_only_a_native_scheduler(neighbours: 
     assert neighbours.management.mailbox.all("status") == []
 
 
+@pytest.mark.slow
 def test_continuations_of_our_calls_do_not_go_to_a_cloudburst_scheduler(neighbours: Neighbours) -> None:
     neighbours.native_executor()
     neighbours.client.register(lambda library, x=0: x + 1, "increase")
@@ -155,6 +160,7 @@ def test_a_cloudburst_executor_gets_the_results_of_futures_wherever_they_are(nei
     assert together == ([2], ([2],)) and together[0] is together[1][0]
 
 
+@pytest.mark.slow
 def test_a_cloudburst_executor_that_joins_late_gets_no_call_with_futures(neighbours: Neighbours) -> None:
     neighbours.connect_before_cloudburst_joins()
     executor, client = neighbours.cloudburst_executor(), neighbours.client
@@ -167,6 +173,7 @@ def test_a_cloudburst_executor_that_joins_late_gets_no_call_with_futures(neighbo
     assert second.result(WAIT_S) == 4
 
 
+@pytest.mark.slow
 def test_a_call_with_futures_waits_in_a_group_that_has_both_kinds_of_executors(
     neighbours: Neighbours,
 ) -> None:
@@ -191,6 +198,7 @@ def test_arguments_that_a_cloudburst_executor_would_misread_are_refused(neighbou
     assert [each.name for each in executor.wait_for("call")] == ["f"]
 
 
+@pytest.mark.slow
 def test_cloudburst_clients_find_their_ports_free_on_the_machine_of_the_group(neighbours: Neighbours) -> None:
     neighbours.native_executor()
     with zmq.Context() as context, context.socket(zmq.PULL) as socket:

@@ -16,6 +16,8 @@ from ray_sched.serialization.values import dumps
 from tests.actors.neighbours import Neighbours, restart_scheduler
 from tests.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def neighbours(tmp_path: Path) -> Iterator[Neighbours]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from tests.actors.in_process import executor, group
@@ -17,6 +19,7 @@ WRITTEN = "funcs/f"
 """A store key with a value. The fake executor writes no result, and a deleted DAG would wait for one."""
 
 
+@pytest.mark.slow
 def test_a_group_uses_the_functions_and_dags_of_another_one(tmp_path: Path) -> None:
     first = Config(host=FIRST).replace(
         **{

@@ -81,7 +81,7 @@ def one_job(function, futures):
 
 
 @pytest.mark.parametrize("channel", ["local", "zeromq"])
-@pytest.mark.parametrize("work", [one_call, one_job, pytest.param(some_calls, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("work", [one_call, one_job, pytest.param(some_calls, marks=pytest.mark.nightly)])
 @pytest.mark.slow
 def test_a_client_goes_on_after_ctrl_c_at_any_point(client_with, work, channel):
     client = client_with[channel]

@@ -60,6 +60,7 @@ def test_items_bypass_the_ingress(machine: Machine, copies: int, monkeypatch: py
 
 
 @pytest.mark.parametrize("way", ["here", "fetched", "unreachable", "no space"])
+@pytest.mark.slow
 def test_each_item_comes_once_and_in_order(
     machine: Machine, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

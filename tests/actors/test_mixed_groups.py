@@ -70,6 +70,7 @@ def calls_of(client: ray_sched.Client, seed: int, folder: Path) -> list[ray_sche
 
 
 @pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.slow
 def test_the_load_changes_neither_answers_nor_runs(neighbours: Neighbours, seed: int, tmp_path: Path) -> None:
     neighbours.native_executor()
     cloudburst, client, gate = neighbours.cloudburst_executor(), neighbours.client, tmp_path / "gate"
@@ -94,6 +95,7 @@ def test_the_load_changes_neither_answers_nor_runs(neighbours: Neighbours, seed:
 
 
 @pytest.mark.parametrize("closes", [True, False], ids=["killed", "machine failed"])
+@pytest.mark.slow
 def test_a_call_goes_on_or_fails_if_its_cloudburst_executor_restarts(
     neighbours: Neighbours, closes: bool
 ) -> None:
@@ -135,6 +137,7 @@ def has_more_statuses(neighbours: Neighbours, count: int) -> bool:
 
 
 @pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.slow
 def test_the_pins_of_a_cloudburst_executor_that_ends_move_and_calls_wait(
     neighbours: Neighbours, returns: bool
 ) -> None:
@@ -153,6 +156,7 @@ def test_the_pins_of_a_cloudburst_executor_that_ends_move_and_calls_wait(
     assert [schedule.id for schedule in executor.wait_for("schedule")] == [reply.response_id]
 
 
+@pytest.mark.slow
 def test_a_status_that_crosses_a_call_does_not_fail_it(neighbours: Neighbours) -> None:
     executor = neighbours.cloudburst_executor(reports_calls=False)
     future = neighbours.client.submit(abs, -1)
@@ -165,6 +169,7 @@ def test_a_status_that_crosses_a_call_does_not_fail_it(neighbours: Neighbours) -
 
 
 @pytest.mark.parametrize("registrar", ["original", "ours", "ours, then original"])
+@pytest.mark.slow
 def test_a_class_in_a_dag_counts_all_calls_in_one_object(neighbours: Neighbours, registrar: str) -> None:
     class Counter:
         def __init__(self, library: object) -> None:
@@ -193,6 +198,7 @@ def test_a_class_in_a_dag_counts_all_calls_in_one_object(neighbours: Neighbours,
     assert traits["counter"] == (registrar == "ours", True), "a restarted Scheduler reads the same"
 
 
+@pytest.mark.slow
 def test_a_replica_of_the_management_node_is_unpinned_with_its_last_dag(neighbours: Neighbours) -> None:
     client, policy = neighbours.client, neighbours.actors[names.POLICY]
     client.register(lambda library: 1, "f")
@@ -220,6 +226,7 @@ def unnamed_dag(client: ray_sched.Client, number: int) -> Any:
     return client.dag(whole)
 
 
+@pytest.mark.slow
 def test_the_pins_of_unnamed_dags_end_with_their_programs(neighbours: Neighbours) -> None:
     neighbours.native_executor()
     made = []
@@ -233,6 +240,7 @@ def test_the_pins_of_unnamed_dags_end_with_their_programs(neighbours: Neighbours
     assert neighbours.client.call_dag(made[-1], {function: [1]}).result(WAIT_S) == 3, "jobs may still call it"
 
 
+@pytest.mark.slow
 def test_a_cloudburst_executor_keeps_such_a_pin_until_its_calls_have_results(neighbours: Neighbours) -> None:
     executor = neighbours.cloudburst_executor()
     with closing(ray_sched.connect(HOST)) as program:
@@ -247,6 +255,7 @@ def test_a_cloudburst_executor_keeps_such_a_pin_until_its_calls_have_results(nei
 
 
 @pytest.mark.filterwarnings("ignore:this group loses its jobs")
+@pytest.mark.slow
 def test_dags_with_futures_wait_in_a_group_that_had_no_executor_at_first(
     neighbours: Neighbours, tmp_path: Path
 ) -> None:
@@ -290,6 +299,7 @@ OF_PYTHON_3_6 = bytes.fromhex(
 """`def f(c, x): return x + 1`, as Python 3.6.15 and cloudpickle 0.6.1 pickle it."""
 
 
+@pytest.mark.slow
 def test_a_function_of_python_3_6_stays_on_cloudburst_executors(neighbours: Neighbours) -> None:
     neighbours.native_executor()
     client, why = neighbours.client, "pickled by another version of Python or cloudpickle"
@@ -308,6 +318,7 @@ def test_a_function_of_python_3_6_stays_on_cloudburst_executors(neighbours: Neig
     executor.wait_for("schedule")
 
 
+@pytest.mark.slow
 def test_a_chain_of_cloudburst_functions_runs_whole_until_one_keeps_state(neighbours: Neighbours) -> None:
     for tid in range(2):
         neighbours.native_executor(tid)

@@ -88,6 +88,7 @@ def executor(actors: Actors, pusher: Pusher) -> Iterator[FakeExecutor]:
         yield executor
 
 
+@pytest.mark.slow
 def test_calls_and_lists_work_while_the_store_does_not_answer(
     client: LegacyClient, executor: FakeExecutor, anna: FakeAnna
 ) -> None:
@@ -119,6 +120,7 @@ def test_a_dag_whose_record_cannot_be_written_leaves_nothing(
     assert client.delete_dag("dag").success
 
 
+@pytest.mark.slow
 def test_a_dag_whose_deletion_fails_still_exists(
     client: LegacyClient, executor: FakeExecutor, anna: FakeAnna
 ) -> None:
@@ -133,6 +135,7 @@ def test_a_dag_whose_deletion_fails_still_exists(
     assert client.call_dag("dag").error == messages.NO_SUCH_DAG
 
 
+@pytest.mark.slow
 def test_pins_that_take_longer_than_the_request_are_released(
     client: LegacyClient, executor: FakeExecutor
 ) -> None:
@@ -172,6 +175,7 @@ def test_requests_that_arrive_after_their_deadline_have_no_effect(
     assert executor.received("pin") == []
 
 
+@pytest.mark.slow
 def test_cached_keys_stay_known_while_the_store_does_not_answer(
     config: Config, anna: FakeAnna, pusher: Pusher, caplog: pytest.LogCaptureFixture
 ) -> None:

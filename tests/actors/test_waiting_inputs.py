@@ -115,6 +115,7 @@ def test_other_arguments_beside_a_future_are_refused_at_once(client: Client, gat
 
 
 @pytest.mark.parametrize("size", [1, 200_000])
+@pytest.mark.slow
 def test_inputs_are_compared_by_their_values(client: Client, gate: Gate, keyed: Any, size: int) -> None:
     def call(number: int) -> Any:
         made = gate(client, lambda: {"array": np.full(size, number), "set": {"a", "b"}})
@@ -128,6 +129,7 @@ def test_inputs_are_compared_by_their_values(client: Client, gate: Gate, keyed: 
 
 
 @pytest.mark.parametrize("is_future_first", [False, True])
+@pytest.mark.slow
 def test_a_future_equals_its_value(client: Client, keyed: Any, is_future_first: bool) -> None:
     def call(number: int, as_future: bool) -> Any:
         return keyed(client)(client.submit(abs, number) if as_future else number).result(WAIT_S)
@@ -137,6 +139,7 @@ def test_a_future_equals_its_value(client: Client, keyed: Any, is_future_first: 
         call(4, not is_future_first)
 
 
+@pytest.mark.slow
 def test_the_future_of_a_repeated_job_compares_the_inputs(client: Client, gate: Gate, keyed: Any) -> None:
     first, same, different = (keyed(client).enqueue(gate(client, number)) for number in (1, 1, 2))
     assert first.id == same.id == different.id
@@ -148,6 +151,7 @@ def test_the_future_of_a_repeated_job_compares_the_inputs(client: Client, gate: 
 
 
 @pytest.mark.parametrize(("has_branches", "has_futures"), [(False, True), (True, True), (True, False)])
+@pytest.mark.slow
 def test_the_arguments_of_a_dag_are_compared_in_order(
     client: Client, has_branches: bool, has_futures: bool
 ) -> None:
@@ -166,6 +170,7 @@ def test_the_arguments_of_a_dag_are_compared_in_order(
         call(2, 1)
 
 
+@pytest.mark.slow
 def test_a_failed_input_frees_the_key_for_a_call_that_has_joined(
     client: Client, gate: Gate, keyed: Any
 ) -> None:
@@ -268,6 +273,7 @@ def test_a_job_with_a_future_joins_a_call_with_plain_values_at_once(
 
 
 @pytest.mark.parametrize("is_chain", [False, True])
+@pytest.mark.slow
 def test_done_does_not_wait_for_the_input_of_a_job_that_joins_a_finished_call(
     client: Client, gate: Gate, is_chain: bool
 ) -> None:
@@ -300,6 +306,7 @@ def test_the_large_result_of_a_shared_key_does_not_pass_through_the_program(
     assert reader.result(WAIT_S) == 1 << 20
 
 
+@pytest.mark.slow
 def test_a_key_compares_the_arguments_before_a_continuation(client: Client) -> None:
     client.register(lambda library, *numbers: sum(numbers), "summed")
     client.register_dag("sums", ["summed"], [])

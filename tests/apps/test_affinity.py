@@ -9,7 +9,7 @@ import pytest
 from ray_sched.client.client import Client
 from tests.apps.shop import Project, RunningGroup
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 MODELS = """
 import ray_sched

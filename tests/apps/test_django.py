@@ -13,7 +13,7 @@ from ray_sched.core.catalog.registry import FUNCTIONS
 from tests.apps.shop import DEPLOY, RunningGroup, Shop
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture
@@ -28,7 +28,6 @@ def state(client: Client) -> dict[str, object]:
     return dict(client.function("shop.tasks.state")().result())
 
 
-@pytest.mark.nightly
 def test_only_deploy_and_rollback_change_what_jobs_run(shop: Shop, client: Client) -> None:
     stored = client.kvs.get(FUNCTIONS + "shop.tasks.order")
     for name in "ab":  # Django sends its signals for the jobs of a second process, too

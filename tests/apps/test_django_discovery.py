@@ -10,7 +10,7 @@ from ray_sched.client.client import Client
 from tests.apps.shop import Project, RunningGroup
 from tests.commands import RAY_SCHED
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 TASK = "from django_tasks import task\n@task()\ndef work(): return __name__"
 SETTINGS = """

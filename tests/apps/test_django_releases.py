@@ -12,7 +12,7 @@ from tests.apps.shop import SCRIPTS, Project, RunningGroup
 from tests.commands import PATIENCE_S
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 DEPLOY = "deploy", "--django", "settings", "--app", "site", "--executors", "1:1"
 FAIL = "shop.tasks.fail"

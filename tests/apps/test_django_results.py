@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.commands import PATIENCE_S
 
 SCRIPT = """
@@ -27,5 +29,6 @@ assert (send.queue_name, send.priority) == ("default", 0)
 """
 
 
+@pytest.mark.slow
 def test_a_task_outlives_its_queue_and_its_backend(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", SCRIPT], cwd=tmp_path, check=True, timeout=PATIENCE_S)

@@ -74,16 +74,19 @@ def test_a_task_is_sent_at_the_commit(bank: Project) -> None:
     run(bank, "without_outbox.py", OUTBOX="no")
 
 
+@pytest.mark.nightly
 def test_the_outbox_has_a_task_until_the_group_has_it(bank: Project) -> None:
     run(bank, "with_outbox.py")
 
 
+@pytest.mark.nightly
 def test_the_app_sends_what_was_enqueued_while_no_group_answered(bank: Project) -> None:
     id = run(bank, "while_down.py", RAY_SCHED_HOST="127.0.8.58").strip()  # no group is there
     run(bank, "await_task.py", id)
 
 
 @only_postgres
+@pytest.mark.nightly
 def test_an_app_without_a_minimum_sends_the_row_of_a_dead_process_over_one_connection(bank: Project) -> None:
     id = run(bank, "dies_at_commit.py").strip()
     run(bank, "idle_sweeps.py", id)
@@ -94,6 +97,7 @@ def test_two_addresses_of_one_database_count_as_one(bank: Project) -> None:
     run(bank, "second_address.py")
 
 
+@pytest.mark.nightly
 def test_a_commit_does_not_wait_for_a_group_that_is_silent(bank: Project) -> None:
     run(bank, "while_silent.py")
 
@@ -108,11 +112,13 @@ def test_no_commit_waits_for_another_transaction(bank: Project) -> None:
 
 
 @only_postgres
+@pytest.mark.nightly
 def test_tasks_overlap_in_threads_and_close_their_connections(bank: Project) -> None:
     run(bank, "overlap.py")
 
 
 @only_postgres
+@pytest.mark.nightly
 def test_attempts_are_apart_and_their_last_failure_is_mailed(bank: Project) -> None:
     run(bank, "attempts.py")
 

@@ -13,7 +13,7 @@ from ray_sched.client.client import Client
 from tests.apps.shop import Project, RunningGroup
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 MODEL = """
 import os, pathlib, ray_sched

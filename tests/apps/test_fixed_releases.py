@@ -45,6 +45,7 @@ def await_drain(client: Client) -> None:
     eventually(lambda: all(each.state != "draining" for each in client.apps()), PATIENCE_S)
 
 
+@pytest.mark.nightly
 def test_a_running_job_gets_a_renamed_helper_from_its_own_release(
     client: Client, deploy: Deploy, tmp_path: Path
 ) -> None:
@@ -61,6 +62,7 @@ def test_a_running_job_gets_a_renamed_helper_from_its_own_release(
     await_drain(client)
 
 
+@pytest.mark.nightly
 def test_a_draining_release_replaces_its_last_executor_for_a_nested_call(
     client: Client, deploy: Deploy, tmp_path: Path
 ) -> None:
@@ -72,6 +74,7 @@ def test_a_draining_release_replaces_its_last_executor_for_a_nested_call(
     await_drain(client)
 
 
+@pytest.mark.nightly
 def test_a_draining_release_grows_if_its_last_executor_is_blocked(
     client: Client, deploy: Deploy, tmp_path: Path
 ) -> None:
@@ -116,6 +119,7 @@ def test_a_release_that_lacks_the_function_of_waiting_jobs_needs_force(
     client.cancel(state="waiting")
 
 
+@pytest.mark.nightly
 def test_a_declared_schedule_is_deployed_changed_and_rolled_back(client: Client, deploy: Deploy) -> None:
     def crons() -> list[str]:
         return [each.cron for each in client.schedules() if each.name == "search.version"]
@@ -134,6 +138,7 @@ def test_a_declared_schedule_is_deployed_changed_and_rolled_back(client: Client,
 
 @pytest.mark.parametrize("switches", [4, pytest.param(20, marks=pytest.mark.nightly)])
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_no_job_fails_or_sees_two_releases_during_deployments_and_rollbacks(
     client: Client, deploy: Deploy, switches: int
 ) -> None:

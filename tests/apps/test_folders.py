@@ -33,7 +33,7 @@ from tests.apps.trees import EXTENSION, Tree
 from tests.commands import PATIENCE_S
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 FLASK = {
     "src/notes/__init__.py": """
@@ -151,7 +151,6 @@ def test_a_rollback_of_django_brings_all_code_back_and_names_the_data_that_it_do
     assert client.function("cms.mail")().result() == (19, "edited")
 
 
-@pytest.mark.nightly
 def test_a_random_tree_runs_its_release_with_and_without_its_folder(
     tmp_path: Path, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:

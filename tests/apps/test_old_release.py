@@ -17,8 +17,8 @@ from tests.waiting import eventually
 from tests.wheels import write_wheel
 
 
-@pytest.mark.slow
 @pytest.mark.cluster
+@pytest.mark.nightly
 def test_an_app_that_pins_ray_serves_after_an_upgrade_and_restarts_without_an_installation(
     ip: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -87,6 +87,7 @@ def test_a_running_call_ends_on_the_old_release_and_a_waiting_job_runs_on_the_ne
         ("", {"kind": "gpu"}, "no executor can start: use a machine with a GPU"),
     ],
 )
+@pytest.mark.nightly
 def test_deploy_says_why_a_release_does_not_get_ready(
     project: Project, client: Client, code: str, settings: dict[str, object], error: str
 ) -> None:
@@ -115,6 +116,7 @@ def test_in_a_full_cluster_the_new_release_takes_the_place_of_an_old_executor(
     assert client.function("work.version")().result() == "2"
 
 
+@pytest.mark.nightly
 def test_a_running_program_does_not_bring_a_removed_function_back(project: Project, client: Client) -> None:
     deploy(client, 1)
     program = """
@@ -138,6 +140,7 @@ def fail():
 """
 
 
+@pytest.mark.nightly
 def test_a_program_from_before_the_deployment_gets_the_code_and_the_options_of_the_release(
     project: Project, client: Client
 ) -> None:
@@ -295,6 +298,7 @@ def test_ten_deployments_a_rollback_and_kills_under_load_lose_nothing(
     assert resident_bytes() < 1.15 * bytes_before
 
 
+@pytest.mark.nightly
 def test_an_app_and_its_token_come_back_after_up(
     project: Project, client: Client, group: RunningGroup
 ) -> None:

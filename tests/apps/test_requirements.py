@@ -72,8 +72,8 @@ def test_a_change_of_the_kind_gets_a_warning(caplog: pytest.LogCaptureFixture, k
     assert ("changes the kind from reports to" in caplog.text) == (kind == "cpu")
 
 
-@pytest.mark.slow
 @pytest.mark.cluster
+@pytest.mark.nightly
 def test_a_deployment_says_what_it_leaves_out_or_drops_and_needs_its_wheel_folder(
     group: RunningGroup, client: Client, tmp_path: Path
 ) -> None:

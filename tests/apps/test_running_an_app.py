@@ -16,7 +16,7 @@ from tests.apps.shop import Project, RunningGroup
 from tests.commands import PATIENCE_S
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 DEPLOY = "deploy", "--django", "site_settings", "--app", "site"
 TASKS = """
@@ -148,7 +148,6 @@ def test_no_task_runs_on_another_database_in_silence(site: Site, client: Client)
     eventually(lambda: site.runs()[2:] == [("good", 1)], "the queue runs again")
 
 
-@pytest.mark.nightly  # tests/core/jobs has the same steps without processes
 @pytest.mark.timeout(900)
 def test_no_job_starts_on_a_bad_release_after_its_pause(site: Site, group: RunningGroup) -> None:
     site.deploy("--env-file", ".env")

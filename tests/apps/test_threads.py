@@ -11,7 +11,7 @@ from ray_sched.client.client import Client
 from tests.apps.shop import SCRIPTS, Project, RunningGroup
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture(autouse=True)
@@ -42,7 +42,6 @@ def test_waiting_calls_get_the_threads_of_a_new_release_and_the_old_one_flushes(
     eventually(Path(f"flushed {pid}").exists, "the hook has run")
 
 
-@pytest.mark.nightly
 def test_a_full_executor_gets_a_second_one_and_both_flush_at_a_graceful_stop(group: RunningGroup) -> None:
     with ray_sched.connect(group.host) as client:
         client.deploy("threaded", threads=2, executors=(1, 2))
@@ -58,7 +57,6 @@ def test_a_full_executor_gets_a_second_one_and_both_flush_at_a_graceful_stop(gro
     assert flushed == {f"flushed {first}", f"flushed {second}"}
 
 
-@pytest.mark.nightly
 def test_a_time_limit_stops_a_thread_that_holds_the_gil(client: Client) -> None:
     client.deploy("threaded", threads=2, executors=(1, 1))
     assert isinstance(client.function("threaded.keep_gil")().exception(WAIT_S), ray_sched.TimeLimitError)

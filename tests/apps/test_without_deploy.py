@@ -12,7 +12,7 @@ from tests.apps.shop import Project, RunningGroup, Shop
 from tests.commands import PATIENCE_S
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 FILES = {
     "boot.py": """
@@ -87,7 +87,6 @@ print(*[each.result() for each in calls])
 CONNECT = "import model, ray_sched; client = ray_sched.connect()"
 
 
-@pytest.mark.nightly
 def test_each_version_of_a_django_project_runs_in_a_process_of_its_own(
     tmp_path: Path, group: RunningGroup, client: Client
 ) -> None:
@@ -132,7 +131,6 @@ def test_each_run_of_a_program_gets_the_answers_of_its_own_code(
     client.remove("versioned.answer")
 
 
-@pytest.mark.nightly
 def test_an_app_whose_function_has_a_setup_may_give_back_its_last_executor(
     tmp_path: Path, group: RunningGroup, client: Client
 ) -> None:
@@ -148,7 +146,6 @@ def test_an_app_whose_function_has_a_setup_may_give_back_its_last_executor(
     eventually(lambda: wanted() == 0, "its executor is not needed", PATIENCE_S)
 
 
-@pytest.mark.nightly
 def test_a_model_reads_its_weights_again_and_outlives_a_version_that_fails_and_other_files(
     tmp_path: Path, group: RunningGroup, client: Client
 ) -> None:

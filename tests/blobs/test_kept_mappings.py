@@ -110,6 +110,7 @@ def test_nothing_is_kept_if_the_system_does_not_describe_its_pages(
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_readers_see_what_private_copies_would_show(seed: int) -> None:
     """Files of several sizes are written again as spare files, while readers keep and change their arrays."""
     draw = random.Random(seed)

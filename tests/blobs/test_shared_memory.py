@@ -191,6 +191,7 @@ def containers() -> Iterator[list[subprocess.Popen[str]]]:
         yield started
 
 
+@pytest.mark.slow
 def test_containers_that_share_memory_keep_to_their_own_values(
     containers: list[subprocess.Popen[str]],
 ) -> None:

@@ -300,8 +300,8 @@ def test_a_group_in_an_existing_ray_cluster(started: list[str]) -> None:
     assert f"Group {HOST}: " in printed("status"), "the Ray cluster and its first group still run"
 
 
-@pytest.mark.slow
 @pytest.mark.cluster
+@pytest.mark.nightly
 def test_a_signal_stops_everything_while_it_starts(ip: str, state: Path, start: Any) -> None:
     """`tests/faults/test_kills.py` sends SIGINT when all is ready."""
     up = start("  policy ", "--host", ip, "--executors", "1")
@@ -337,8 +337,8 @@ def test_a_group_ends_with_its_ray_node(ip: str, state: Path, start: Any, part: 
     assert_nothing_left(state, ip)
 
 
-@pytest.mark.slow
 @pytest.mark.cluster
+@pytest.mark.nightly
 def test_the_next_command_cleans_up_after_a_killed_supervisor(ip: str, state: Path, start: Any) -> None:
     up = start("  ray ", "--host", ip, "--executors", "0")
     supervisor = json.loads((state / f"{ip}.json").read_text())

@@ -19,7 +19,7 @@ from tests.addresses import module_address
 from tests.commands import PATIENCE_S, Up, run
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 HOST = module_address(__name__)
 POLICY = """

@@ -27,6 +27,8 @@ from tests.cloudburst.cluster import (
 from tests.cloudburst.programs import PERIOD_S, Executor, value_of
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 class Schedulers:
     """Native schedulers that share Cloudburst executors. The first one has created the DAG."""
@@ -225,7 +227,6 @@ class Events:
         self.may_be_lost |= executor.lost - before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.nightly) for n in range(2, 12))])
 def test_an_error_is_final_and_only_an_exit_loses_calls(cluster: Cluster, seed: int) -> None:
     events = Events(cluster, seed)

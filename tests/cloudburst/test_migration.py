@@ -33,6 +33,8 @@ from tests.cloudburst.programs import Executor, Scheduler, value_of
 from tests.members.groups import Member
 from tests.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "docs" / "cloudburst.md"
 
 
@@ -99,8 +101,8 @@ def await_gossip(group: Member, updates: int) -> None:
     eventually(lambda: taken() >= wanted, "updates arrive")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["back from steps 3 and 5", "back from step 7", "to the end"])
+@pytest.mark.nightly
 def test_the_guide_and_its_undos_lose_no_call(cluster: Cluster, way: str) -> None:
     operator, listed = Operator(cluster), cluster.management
     old, new, final = (operator.hosts[name] for name in ("OLD", "NEW", "FINAL"))

@@ -58,6 +58,7 @@ def test_a_reached_limit_of_open_files_is_logged(hard_limit: int, caplog: pytest
 
 
 @pytest.mark.parametrize("nice", [0, 15])
+@pytest.mark.slow
 def test_an_actor_starts_a_session_unless_it_has_a_positive_niceness(nice: int) -> None:
     code = f"""
 import os

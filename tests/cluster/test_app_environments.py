@@ -69,6 +69,7 @@ def value_in(environment: AppEnvironment, modules: str, expression: str) -> str:
     return subprocess.check_output(command, text=True).strip()
 
 
+@pytest.mark.nightly
 def test_a_release_has_its_own_copy_of_what_the_group_has_with_its_command(tmp_path: Path) -> None:
     version = metadata.version("uvicorn")
     write_wheel(tmp_path, "uvicorn", version)
@@ -82,6 +83,7 @@ def test_a_release_has_its_own_copy_of_what_the_group_has_with_its_command(tmp_p
 
 
 @pytest.mark.parametrize("line", ["flavour", "{wheel}", "flavour @ file://${{WHEELS}}/{wheel.name}"])
+@pytest.mark.nightly
 def test_a_second_installation_gets_the_deployed_files_or_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
@@ -98,6 +100,7 @@ def test_a_second_installation_gets_the_deployed_files_or_fails(
         environment.build()
 
 
+@pytest.mark.nightly
 def test_a_source_package_is_built_with_the_tool_that_it_pins(tmp_path: Path) -> None:
     write_wheel(tmp_path, "hypothesis", "0.1")
     write_source(tmp_path / "flavour-1", "flavour", "1", tool="hypothesis==0.1")
@@ -106,6 +109,7 @@ def test_a_source_package_is_built_with_the_tool_that_it_pins(tmp_path: Path) ->
     assert value_in(environment, "flavour", "flavour.TOOL") == "0.1"
 
 
+@pytest.mark.nightly
 def test_a_branch_is_locked_to_its_commit_and_the_other_packages_keep_their_hashes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,6 +141,7 @@ def test_a_branch_is_locked_to_its_commit_and_the_other_packages_keep_their_hash
         environment.build()
 
 
+@pytest.mark.nightly
 def test_a_remote_requirements_file_is_read_only_once(tmp_path: Path) -> None:
     remote = tmp_path / "all.txt"
     with package_index(write_wheel(tmp_path, "flavour", "1"), remote) as index:
@@ -154,6 +159,7 @@ def test_a_kind_with_uv_is_locked_by_uv(tmp_path: Path) -> None:
     assert lock.lines == [f"base==2 {hash_option(base)}", f"flavour==1 {hash_option(flavour)}"]
 
 
+@pytest.mark.nightly
 def test_a_package_that_needs_ray_sched_gets_that_of_the_group(tmp_path: Path) -> None:
     write_wheel(tmp_path, "watchfiles", "1.0")
     flavour = write_wheel(tmp_path, "flavour", "1", "ray-sched[watch]", "ray")
@@ -161,6 +167,7 @@ def test_a_package_that_needs_ray_sched_gets_that_of_the_group(tmp_path: Path) -
     assert [line.partition(" ")[0] for line in lock.lines] == ["-f", "flavour", "watchfiles==1.0"]
 
 
+@pytest.mark.nightly
 def test_a_package_that_would_break_the_executor_is_refused(tmp_path: Path) -> None:
     with pytest.raises(DeployError, match="ResolutionImpossible"):
         lock_of([f"-f {tmp_path}", str(write_wheel(tmp_path, "pydantic", "1.0"))])
@@ -171,6 +178,7 @@ def test_a_package_that_would_break_the_executor_is_refused(tmp_path: Path) -> N
     assert "executors need uvicorn, which needs h11" in checked.stderr
 
 
+@pytest.mark.nightly
 def test_the_file_of_uv_export_installs_neither_ray_nor_ray_sched(tmp_path: Path) -> None:
     wheels = [write_wheel(tmp_path, "flavour", "1"), write_wheel(tmp_path, "ray", "1")]
     wheels.append(write_wheel(tmp_path, "ray_sched", "0.1", "ray"))
@@ -189,6 +197,7 @@ def test_the_file_of_uv_export_installs_neither_ray_nor_ray_sched(tmp_path: Path
     assert {each.name.partition("-")[0] for each in environment.packages.glob("ray*")} == set()
 
 
+@pytest.mark.nightly
 def test_hashes_are_checked_on_a_kind_whose_packages_have_none(tmp_path: Path) -> None:
     flavour, base = write_wheel(tmp_path, "flavour", "1"), write_wheel(tmp_path, "base", "2")
     of_kind = ["--no-index", f"-f {tmp_path}", "base", "flavour"]
@@ -205,6 +214,7 @@ def test_a_dependency_cannot_replace_ray_sched(tmp_path: Path) -> None:
         environment_of(["--no-index", f"-f {tmp_path}", "flavour"]).build()
 
 
+@pytest.mark.nightly
 def test_a_copy_of_ray_sched_with_the_groups_version_has_no_effect(tmp_path: Path) -> None:
     copy = write_wheel(tmp_path, "ray_sched", ray_sched.__version__)
     environment = environment_of([str(write_wheel(tmp_path, "flavour", "1", f"ray-sched @ {copy.as_uri()}"))])
@@ -225,6 +235,7 @@ def failure_of(*lines: str) -> str:
         ("http://127.0.0.1:${{TOKEN}}@{}/a-1-py3-none-any.whl", "made/Up7#x"),
     ],
 )
+@pytest.mark.nightly
 def test_a_failure_shows_no_value_of_a_variable(
     monkeypatch: pytest.MonkeyPatch, url: str, value: str
 ) -> None:
@@ -235,6 +246,7 @@ def test_a_failure_shows_no_value_of_a_variable(
     assert "****" in text and "made" not in text and "Up7" not in text
 
 
+@pytest.mark.nightly
 def test_a_failure_names_its_cause_in_the_last_line(tmp_path: Path) -> None:
     wheel = write_wheel(tmp_path, "flavour", "1")
     assert failure_of(f"{wheel} --hash=sha256:{'0' * 64}").endswith("HASHES FROM THE REQUIREMENTS FILE")
@@ -251,6 +263,7 @@ def test_a_package_of_the_release_hides_that_of_the_group(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(("written", "sent"), [("${TOKEN}", ""), ("${TOKEN}:x-oauth-basic", "x-oauth-basic")])
 @pytest.mark.parametrize("line", ["-i {index}\nflavour", "{host}/flavour-1-py3-none-any.whl"])
+@pytest.mark.nightly
 def test_a_token_in_a_variable_reaches_the_index_but_not_rays_log(
     tmp_path: Path, line: str, written: str, sent: str
 ) -> None:

@@ -16,7 +16,12 @@ from ray_sched.ray_access.ray_environment import OWN_CLUSTER, TOKEN
 from tests.addresses import module_address
 from tests.commands import PATIENCE_S, RAY_SCHED
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.slow,
+    pytest.mark.cluster,
+    pytest.mark.usefixtures("without_extras"),
+]
 
 HOST = module_address(__name__)
 LIST_FUNCTIONS = """

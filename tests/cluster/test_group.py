@@ -68,6 +68,7 @@ def test_gpu_executors_share_gpus_only_if_there_are_too_few(
     assert gpus_of_each(wanted, executors, gpus) == share
 
 
+@pytest.mark.nightly
 def test_actors_become_ready_in_order_and_stop_in_the_opposite_order(config: Config) -> None:
     seen: list[str] = []
     config = config.replace(**{"executor.count": 2, "executor.gpu_count": 1})
@@ -121,6 +122,7 @@ def test_a_second_group_of_the_name_is_refused_and_the_first_keeps_running(runni
         (standins.StillbornPolicy, "port 5001 is taken by somebody else"),
     ],
 )
+@pytest.mark.nightly
 def test_a_start_raises_the_error_of_an_actor_and_leaves_nothing(
     config: Config, policy: type[standins.StandIn], message: str
 ) -> None:

@@ -85,6 +85,7 @@ class Cluster(WorkingGroup):
 
 @pytest.mark.parametrize("backlog", ["small", "outer"])
 @pytest.mark.parametrize("large, settings", [(CPUS, {}), (2, {}), (1, {"executor.max_count": 3})])
+@pytest.mark.slow
 def test_a_call_of_a_large_kind_starts_beside_the_backlog_of_a_small_one(
     monkeypatch, backlog, large, settings
 ):
@@ -101,6 +102,7 @@ def test_a_call_of_a_large_kind_starts_beside_the_backlog_of_a_small_one(
     assert group.is_done()
 
 
+@pytest.mark.slow
 def test_a_kind_with_long_calls_gets_no_more_time_than_one_with_short_calls(monkeypatch):
     group = Cluster(monkeypatch)
     group.define("short", 5.0)
@@ -111,6 +113,7 @@ def test_a_kind_with_long_calls_gets_no_more_time_than_one_with_short_calls(monk
     assert group.held_s["cpu"] == pytest.approx(group.held_s["large"], rel=0.25)
 
 
+@pytest.mark.slow
 def test_a_call_that_does_not_end_leaves_the_others_half_of_the_time(monkeypatch):
     group = Cluster(monkeypatch)
     group.define("endless", 1e6)
@@ -123,6 +126,7 @@ def test_a_call_that_does_not_end_leaves_the_others_half_of_the_time(monkeypatch
     assert group.used_s["p"] > 0.45 * 3 * 390
 
 
+@pytest.mark.slow
 def test_no_executor_leaves_in_vain(monkeypatch):
     group = Cluster(monkeypatch, **{"executor.min_count": 1})
     group.define("f", 1.0)

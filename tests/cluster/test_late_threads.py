@@ -8,7 +8,7 @@ import pytest
 
 from tests.waiting import WAIT_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 SITE = """
 import threading, time

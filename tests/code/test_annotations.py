@@ -6,6 +6,8 @@ import pytest
 
 from tests.code.machine import START, Machine
 
+pytestmark = pytest.mark.slow
+
 MODELS = """
 import pydantic
 from typing import Generic, NewType, TypeVar

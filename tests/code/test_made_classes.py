@@ -5,6 +5,8 @@ import pytest
 
 from tests.code.machine import START, Machine
 
+pytestmark = pytest.mark.slow
+
 SHOP = """
 import pydantic
 from typing import Generic, TypeVar

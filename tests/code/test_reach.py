@@ -125,6 +125,7 @@ for look in by_import, lambda: getattr(sys.modules[__name__], "X", 0), lambda: s
 
 
 @pytest.mark.parametrize("source", PROGRAMS.values(), ids=PROGRAMS)
+@pytest.mark.slow
 def test_program(machine: Machine, source: str) -> None:
     for name, text in MODULES.items():
         (machine.folder / name).parent.mkdir(exist_ok=True)

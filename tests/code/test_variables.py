@@ -9,6 +9,8 @@ import pytest
 from tests.code.machine import MODULES, START, Machine
 from tests.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 WAYS = """
 class Holder:
     def __init__(self, held): self.held = held

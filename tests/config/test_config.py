@@ -251,6 +251,7 @@ def test_values_are_converted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     st.sampled_from([field for field in fields() if field.kind not in ("address", "listen address")]),
     st.one_of(st.text(), st.integers(), st.floats(), st.none(), st.booleans()),
 )
+@pytest.mark.slow
 def test_any_value_is_accepted_or_refused_with_the_name_of_its_setting(field: Field, value: Any) -> None:
     try:
         load(None, {}, {field.name: ("--flag", value)})

@@ -64,6 +64,7 @@ def program(bench: Bench, owns_process: bool = False, **changes: object) -> Iter
             process.kill()
 
 
+@pytest.mark.slow
 def test_a_pin_is_refused_if_loading_hangs(bench: Bench) -> None:
     stuck = threading.Event()
     bench.register("hang", Hanging(3.0))
@@ -74,6 +75,7 @@ def test_a_pin_is_refused_if_loading_hangs(bench: Bench) -> None:
     assert stuck.wait(WAIT_S)
 
 
+@pytest.mark.slow
 def test_the_next_process_answers_unfinished_calls(bench: Bench) -> None:
     def end(library):  # type: ignore[no-untyped-def]
         os._exit(3)
@@ -107,6 +109,7 @@ def test_the_next_process_answers_unfinished_calls(bench: Bench) -> None:
     assert bench.result("fence") == 2
 
 
+@pytest.mark.slow
 def test_the_next_process_says_what_happened_to_each_call(bench: Bench) -> None:
     journals, ingress = Path(bench.config.executor.runtime_dir), bench.ingress
     bench.register("end", lambda library, ends: os._exit(3) if ends else "done")
@@ -130,6 +133,7 @@ def test_the_next_process_says_what_happened_to_each_call(bench: Bench) -> None:
         assert ingress.result(ingress.run("end", False)) == "done"
 
 
+@pytest.mark.slow
 def test_calls_behind_a_function_that_does_not_load_are_returned(bench: Bench) -> None:
     bench.register("hang", Hanging(WAIT_S))
     with program(bench, **{"executor.load_timeout_s": 0.3}) as process:
@@ -144,6 +148,7 @@ def test_calls_behind_a_function_that_does_not_load_are_returned(bench: Bench) -
     [("original", "ctypes.string_at(0)", "SIGSEGV"), ("ingress", "os.abort()", "SIGABRT")],
     indirect=["bench"],
 )
+@pytest.mark.slow
 def test_the_error_of_a_crash_has_the_signal_and_the_stack(bench: Bench, crash: str, signal: str) -> None:
     def end(library):  # type: ignore[no-untyped-def]
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

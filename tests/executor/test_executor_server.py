@@ -84,6 +84,7 @@ def test_a_pin_with_a_bad_address_gets_no_answer(bench: Bench, caplog: pytest.Lo
     assert len(bench.scheduler.all("pin_accept")) == 1
 
 
+@pytest.mark.slow
 def test_the_management_node_hears_statuses_and_statistics(bench: Bench) -> None:
     bench.register("incr", incr)
     bench.start(config=bench.config.replace(mgmt=bench.ip, **{"constants.status_period_s": 0.2}))
@@ -101,6 +102,7 @@ def test_the_management_node_hears_statuses_and_statistics(bench: Bench) -> None
     assert [report for report in reports if report] == [raw]
 
 
+@pytest.mark.slow
 def test_an_executor_that_departs_finishes_its_queue(bench: Bench) -> None:
     bench.register("incr", incr)
     departed = threading.Event()
@@ -546,6 +548,7 @@ def test_an_error_in_a_batch_is_the_answer_to_each_of_its_requests(bench: Bench)
     assert {failure(bench.result(call_id))[0] for call_id in calls} == {"ERROR: division by zero"}
 
 
+@pytest.mark.slow
 def test_a_schedule_that_gets_no_trigger_is_answered_with_an_error(bench: Bench) -> None:
     bench.register("incr", incr)
     timeouts = {"executor.schedule_timeout_s": 0.1}

@@ -39,9 +39,11 @@ from tests.faults.simulated_table import ALL_EVENTS
 from tests.faults.simulated_world import Features
 
 USUAL_SEEDS = 200
+"""So many seeds reach each rare event, and find each of `BUGS`. `make faults` checks the former."""
+SEEDS_IN_CI = 50
 SEED = int(os.environ.get("SEED") or 1)
-SEEDS = int(os.environ.get("SEEDS") or USUAL_SEEDS)
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300 + SEEDS)]
+SEEDS = int(os.environ.get("SEEDS") or SEEDS_IN_CI)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(500 + SEEDS)]
 
 DURABLE = Features(is_durable=True)
 DELAYED = Features(is_durable=True, has_delays=True)
@@ -161,14 +163,12 @@ def test_the_guarantees_hold_with_files_and_idempotency_keys() -> None:
     assert SEEDS < USUAL_SEEDS or seen["an executor reads a large argument from the store"]
 
 
-@pytest.mark.parametrize(("seed", "features"), [(SEED, Features()), (SEED, DELAYED)])
-def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(
-    seed: int, features: Features
-) -> None:
-    numbers = range(1, simulate(seed, None, features).ingress.journal.appended + 1)
+@pytest.mark.parametrize("features", [pytest.param(Features(), marks=pytest.mark.nightly), DELAYED])
+def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(features: Features) -> None:
+    numbers = range(1, simulate(SEED, None, features).ingress.journal.appended + 1)
     for is_written in False, True:
         killed = [
-            r for r in numbers if r in simulate(seed, (r, is_written), features).ingress.journal.killed_at
+            r for r in numbers if r in simulate(SEED, (r, is_written), features).ingress.journal.killed_at
         ]
         # The last records follow the end of all calls, when the simulation has no more faults.
         assert killed == [*numbers[: len(killed)]] and len(killed) > CALLS

@@ -22,7 +22,7 @@ from tests.addresses import new_address
 from tests.fuzz.inputs import Input, any_input
 from tests.fuzz.targets import TARGETS, Target
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
 
 SECONDS: Final = float(os.environ.get("FUZZ_SECONDS", "1"))
 """For each target."""
@@ -67,7 +67,6 @@ def test_what_failed_once_is_sent_again(target: Target) -> None:
 
 @pytest.mark.timeout(300 + 10 * SECONDS)
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
-@pytest.mark.nightly
 def test_any_bytes_at_any_port(target: Target) -> None:
     failed: list[Input] = []
     end = time.monotonic() + SECONDS

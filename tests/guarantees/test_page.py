@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from pathlib import Path
 
@@ -27,5 +28,9 @@ def test_each_cell_names_a_test_that_exists() -> None:
 def test_ci_runs_the_tests_of_the_guarantees() -> None:
     named = re.findall(r"<!-- (test_\w+) -->", (ROOT / "docs/guarantees.md").read_text())
     sources = [file.read_text() for file in ROOT.glob("tests/**/test_*.py")]
-    nightly = "".join(source for source in sources if re.search(r"mark\.nightly", source))
-    assert named and [name for name in named if f"def {name}(" in nightly] == []
+    assert named
+    for name in {*named}:
+        [tree] = [ast.parse(source) for source in sources if f"\ndef {name}(" in source]
+        [test] = [each for each in tree.body if getattr(each, "name", "") == name]
+        of_module = [each for each in tree.body if ast.unparse(each).startswith("pytestmark")]
+        assert "nightly" not in "".join(map(ast.unparse, [*of_module, *test.decorator_list])), name

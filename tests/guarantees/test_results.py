@@ -293,6 +293,7 @@ def exceeds_the_memory(client: Client, folder: Path, *limited: str) -> None:
     eventually(lambda: not any(map(Path.exists, on_disk)), "the disk is freed")
 
 
+@pytest.mark.nightly
 def test_ten_times_the_memory_limit_goes_through_a_chain(cluster: Cluster) -> None:
     with memory_limit(MEMORY_LIMIT) as limited:
         cluster.run(exceeds_the_memory, *limited)
@@ -327,6 +328,7 @@ def outlasts_a_machine(client: Client, folder: Path) -> None:
     assert client.submit(total, other).result() == 6
 
 
+@pytest.mark.nightly
 def test_results_are_read_after_their_machine_has_left_idle(cluster: Cluster) -> None:
     cluster.network.add().join_ray(1)
     cluster.run(outlasts_a_machine)
@@ -367,6 +369,7 @@ def test_a_machine_dies_and_results_with_retries_are_made_again(cluster: Cluster
 # --- a group with keys, in this process: each address has a folder of results, as a machine has ---
 
 
+@pytest.mark.nightly
 def test_with_keys_results_go_from_machine_to_machine_and_outlast_a_departure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -407,6 +410,7 @@ def test_with_keys_results_go_from_machine_to_machine_and_outlast_a_departure(
         assert elsewhere(unread).result(SLOW_S) == total(unread.result()) == 8
 
 
+@pytest.mark.nightly
 def test_a_result_key_has_a_result_after_a_restart_of_the_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -446,6 +450,7 @@ assert [each.result()[-1] for each in arrays[:3]] == [0, 1, 2]
 """
 
 
+@pytest.mark.nightly
 def test_results_outlive_an_own_group_but_not_their_program(tmp_path: Path) -> None:
     if not are_possible():
         pytest.skip(LACKING)

@@ -138,6 +138,7 @@ def test_the_keys_of_a_cancelled_program_are_free_at_once(heads: Heads) -> None:
     assert head.submit(f"{PROGRAM}-3", key="k") == f"{PROGRAM}-3"
 
 
+@pytest.mark.nightly
 def test_shelved_jobs_are_cancelled_in_slices(heads: Heads) -> None:
     def steps_for(number: int) -> int:
         head = heads()

@@ -270,6 +270,7 @@ def test_without_capacity_for_another_connection_one_is_closed_and_not_one_each_
     many.close()
 
 
+@pytest.mark.slow
 def test_replaced_connections_do_not_use_up_the_sockets(sender: Sender) -> None:
     sender.context.set(zmq.MAX_SOCKETS, 8 + MAX_LINGERING + 8)
     few = Channels(sender.context, 8, evicted_linger_ms=60_000)

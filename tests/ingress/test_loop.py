@@ -173,6 +173,7 @@ def test_a_refusal_on_a_port_without_replies_becomes_the_calls_result(
 
 
 @pytest.mark.parametrize("port", CALLS)
+@pytest.mark.slow
 def test_calls_wait_until_executors_and_dags_are_known(ingress: Setting, port: int) -> None:
     with ThreadPoolExecutor(1) as clients:
         reply = clients.submit(ingress.reply, port, CALLS[port])
@@ -188,6 +189,7 @@ def test_calls_are_refused_if_executors_and_dags_stay_unknown() -> None:
             assert ingress.reply(port, body).error == cb.NO_RESOURCES
 
 
+@pytest.mark.slow
 def test_a_restarted_ingress_sends_the_calls_that_waited(tmp_path: Path) -> None:
     folder = {"executor.runtime_dir": str(tmp_path)}
     file = tmp_path / f"{HOST}-table"

@@ -162,6 +162,7 @@ def test_a_callback_may_start_operations_but_not_wait(client: KvsClient) -> None
 
 
 @pytest.mark.parametrize("size", [1, LARGE_BYTES])
+@pytest.mark.slow
 def test_the_write_of_a_cloudburst_client_stays_after_many_of_ours(client: KvsClient, size: int) -> None:
     for number in range(200):
         client.put_bytes("k", bytes([number]) * size)

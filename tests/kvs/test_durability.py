@@ -8,6 +8,8 @@ import threading
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from ray_sched.errors import KvsError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import SetLattice
@@ -33,6 +35,7 @@ def start(ip: str, path: Path, stack: ExitStack) -> subprocess.Popen[str]:
     return server
 
 
+@pytest.mark.slow
 def test_acknowledged_writes_survive_sigkill(ip: str, tmp_path: Path, stack: ExitStack) -> None:
     acknowledged: list[tuple[str, bytes]] = []
     written = threading.Semaphore(0)

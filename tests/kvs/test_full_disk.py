@@ -22,12 +22,13 @@ from ray_sched.kvs.store_file import DiskFullError, StoreFile, reserve_space_to_
 from tests.namespaces import UNSHARE
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 WITH_SMALL_DISK = 'mount -t tmpfs -o size=32m tmpfs "$1" && exec "$2" -m "$3" "$4" "$1" "$5"'
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("size", [700_000, 5_000_000])
-@pytest.mark.slow
 def test_a_full_disk_is_named_and_deleting_makes_space(ip: str, tmp_path: Path, size: int) -> None:
     """In a namespace of its own, every user may mount a disk, unless the system forbids it."""
     namespace = [*UNSHARE, "--mount", "bash", "-c"]

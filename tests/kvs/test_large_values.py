@@ -115,6 +115,7 @@ def test_small_requests_are_answered_between_the_parts(server: KvsServer, client
         assert client.get_bytes("large") == bytes(400 * PART_BYTES)
 
 
+@pytest.mark.slow
 def test_a_transfer_goes_on_after_a_restart_of_the_store(ip: str, stack: ExitStack) -> None:
     store = Store()
     server = serve(ip, stack, store)

@@ -41,6 +41,7 @@ def rank_of(write: Lattice) -> object:
 @all_types
 @settings(deadline=None, max_examples=50)
 @given(data=st.data())
+@pytest.mark.slow
 def test_the_order_of_writes_decides_only_ties(number: int, data: st.DataObject) -> None:
     writes = data.draw(st.lists(STRATEGIES[number], min_size=1, max_size=5, unique_by=rank_of))
     again = data.draw(st.lists(st.sampled_from(writes), max_size=3))

@@ -165,6 +165,7 @@ def test_fifteen_hundred_clients_get_answers_over_connections_that_stay_open(
 
 
 @pytest.mark.usefixtures("server")
+@pytest.mark.slow
 def test_it_answers_at_a_port_that_a_client_with_keys_has_had(ip: str, stack: ExitStack) -> None:
     context = zmq.Context()
     stack.callback(context.destroy, 0)
@@ -189,6 +190,7 @@ def test_it_answers_at_a_port_that_a_client_with_keys_has_had(ip: str, stack: Ex
 
 
 @pytest.mark.parametrize("size", [3, 3_000_000])
+@pytest.mark.slow
 def test_a_cloudburst_cache_gets_the_changes_of_the_keys_that_it_lists(
     client: KvsClient, cloudburst: AnnaClient, ip: str, size: int
 ) -> None:

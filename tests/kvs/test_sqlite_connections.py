@@ -31,7 +31,7 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("start", ["", "format_1.db", "format_2.db", "format_3.db", "format_4.db"])
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_two_write_at_once_and_leave_one_file(path: Path, start: str) -> None:
     if start:
         shutil.copy(HERE / start, path)
@@ -145,6 +145,7 @@ def test_the_own_log_is_applied_after_vacuum(path: Path, name: str, has_reader: 
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_the_own_log_is_applied_whatever_other_programs_do(path: Path, seed: int) -> None:
     choices = random.Random(seed)
     shutil.copy(HERE / "format_2.db", path)
@@ -170,6 +171,7 @@ def test_the_own_log_is_applied_whatever_other_programs_do(path: Path, seed: int
 @pytest.mark.parametrize(
     "copy", ["stopped", "earlier", "later", "other", "format_2.db", "format_3.db", "missing"]
 )
+@pytest.mark.slow
 def test_a_foreign_log_is_refused(path: Path, copy: str, opens_first: type[Store]) -> None:
     folder = path.parent
     for name in ("format_2.db", "format_3.db"):

@@ -86,6 +86,7 @@ def group(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Group]:
         yield Group(stack, tmp_path / "store.db", is_temporary=request.param)
 
 
+@pytest.mark.slow
 def test_readers_get_the_current_value_and_a_private_copy_without_parts(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +110,7 @@ def test_readers_get_the_current_value_and_a_private_copy_without_parts(
 
 @pytest.mark.parametrize("has_file", [True, False])
 @pytest.mark.parametrize("after_ranges", [1, 7, 12])
+@pytest.mark.slow
 def test_a_key_that_is_overwritten_during_its_broadcast_gives_whole_values(
     group: Group, monkeypatch: pytest.MonkeyPatch, after_ranges: int, has_file: bool
 ) -> None:
@@ -177,6 +179,7 @@ def test_a_cache_on_the_machine_of_the_store_keeps_no_removed_value(group: Group
         assert not os.path.exists(node._files.path_of(key))
 
 
+@pytest.mark.slow
 def test_values_outlive_the_process_of_the_store_and_a_logout(group: Group) -> None:
     group.put(1)
     group.restart()
@@ -194,6 +197,7 @@ def test_a_value_that_is_lost_with_both_the_process_and_its_file_is_missing(grou
     assert group.kvs.get("key") is None
 
 
+@pytest.mark.slow
 def test_values_beyond_the_limit_of_the_files_are_stored_in_parts(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:

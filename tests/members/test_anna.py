@@ -13,6 +13,8 @@ from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import FakeAnna, Pusher
 from tests.wire.fakes import messages as m
 
+pytestmark = pytest.mark.slow
+
 ANNA, A, B = module_addresses(__name__, 3)
 ON_ANNA = {"kvs.host": ANNA}
 

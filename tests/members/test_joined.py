@@ -29,6 +29,7 @@ from tests.members.traffic import WITHOUT_STORE, Members, Traffic
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = [
+    pytest.mark.nightly,
     pytest.mark.slow,
     pytest.mark.cluster,
     pytest.mark.usefixtures("without_extras"),

@@ -48,6 +48,7 @@ def waiting(group):
     return group.actors[names.INGRESS]._loop.calls.waiting_calls
 
 
+@pytest.mark.slow
 def test_waiting_calls_and_maps_move_and_can_be_cancelled_there(groups):
     primary, member = groups
     client = member.connect()
@@ -70,6 +71,7 @@ def test_a_new_client_goes_to_another_member(groups):
     assert member.connect().calls.connection.group_address.host == primary.host
 
 
+@pytest.mark.slow
 def test_the_exit_of_a_program_waits_until_another_member_has_its_calls(groups):
     primary, member = groups
     client = member.connect()
@@ -82,6 +84,7 @@ def test_the_exit_of_a_program_waits_until_another_member_has_its_calls(groups):
 
 
 @pytest.mark.parametrize("port", ["", f":{ports.RELAY}"])
+@pytest.mark.slow
 def test_an_idle_client_continues_after_its_member_has_stopped(groups, port):
     primary, member = groups
     primary.add_executor()
@@ -93,6 +96,7 @@ def test_an_idle_client_continues_after_its_member_has_stopped(groups, port):
             assert forked.get("key") == 2
 
 
+@pytest.mark.slow
 def test_a_load_balancer_may_lead_a_connection_to_the_primary(groups):
     primary, member = groups
     primary.add_executor()
@@ -109,6 +113,7 @@ def test_a_load_balancer_may_lead_a_connection_to_the_primary(groups):
         assert [each.result(WAIT_S) for each in calls] == [2] * 10
 
 
+@pytest.mark.slow
 def test_a_client_resends_its_code_while_the_store_is_down(groups):
     primary, member = groups
     client = member.connect()
@@ -143,6 +148,7 @@ def test_a_client_resends_its_uploaded_arguments_while_the_store_is_down(groups,
     assert future.result(WAIT_S) == len(data)
 
 
+@pytest.mark.slow
 def test_uploaded_arguments_that_fit_no_message_wait_for_the_store(groups, tmp_path, monkeypatch):
     primary, member = groups
     member.add_executor()
@@ -164,6 +170,7 @@ def test_uploaded_arguments_that_fit_no_message_wait_for_the_store(groups, tmp_p
 
 
 @pytest.mark.parametrize("error_type", [MissingCodeError, FunctionNotFoundError])
+@pytest.mark.slow
 def test_a_dag_is_not_repeated_if_a_later_function_has_no_code(groups, tmp_path, monkeypatch, error_type):
     _, member = groups
     client, runs = member.connect(), tmp_path / "runs"

@@ -48,6 +48,7 @@ def test_a_group_with_another_store_does_not_use_the_executor(groups):
     assert not stranger.knows_executor_of(b)
 
 
+@pytest.mark.slow
 def test_changes_of_functions_and_dags_reach_the_other_group(a, b):
     def result_at_b():
         with suppress(NoSuchDagError):
@@ -74,6 +75,7 @@ def test_changes_of_functions_and_dags_reach_the_other_group(a, b):
     eventually(is_removed)
 
 
+@pytest.mark.slow
 def test_what_a_function_makes_belongs_to_the_scheduler_that_sent_it(a, b, tmp_path):
     def count(file):
         with open(file, "a") as runs:
@@ -108,6 +110,7 @@ def test_a_reference_reads_the_value_that_was_just_put(a):
 
 
 @pytest.mark.parametrize(("seconds", "backlog", "most"), [(0.0002, 2000, 500), (0.05, 100, 20), (1.1, 8, 3)])
+@pytest.mark.slow
 def test_the_schedulers_take_turns(a, b, seconds, backlog, most, tmp_path):
     """Short calls are sent ahead, and the calls behind a long one are returned."""
     runs, stop = tmp_path / "runs", tmp_path / "stop"

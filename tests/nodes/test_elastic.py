@@ -21,6 +21,7 @@ from tests.nodes.state import executors, supply
 from tests.waiting import eventually
 
 pytestmark = [
+    pytest.mark.nightly,
     pytest.mark.slow,
     pytest.mark.cluster,
     pytest.mark.usefixtures("without_extras", "seeded_nodes"),

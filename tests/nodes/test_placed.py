@@ -26,7 +26,13 @@ from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import executors, policy_status, supply
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras"), UNCLOSED]
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.slow,
+    pytest.mark.cluster,
+    pytest.mark.usefixtures("without_extras"),
+    UNCLOSED,
+]
 
 HOST, RIGHT, LEFT = module_addresses(__name__, 3)
 IDLE_S = 1.0

@@ -129,6 +129,7 @@ def test_after_deaths_the_reservations_are_the_pins(client: Client) -> None:
     eventually(lambda: all_reserved() == set() == pins(HOST), "nothing is left")
 
 
+@pytest.mark.nightly
 def test_two_groups_share_executors_and_dags(client: Client) -> None:
     without = {"executor.count": 0, "executor.min_count": 0, "kvs.host": HOST}
     second = Group.start(CONFIG.replace(host=NODE, **without))

@@ -8,6 +8,8 @@ import ray_sched
 from tests.programs.conftest import SCRIPTS, Program
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def run(program: Program, script: str, *arguments: str) -> list[str]:
     program.copy(SCRIPTS / "as_the_pool" / script)
@@ -30,8 +32,8 @@ def test_the_items_of_a_map_are_calls_of_their_own(program: Program) -> None:
     assert lines == ["{1}", "True", "1000", "550", "12000 4950"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("chunksize", [pytest.param("1", marks=pytest.mark.nightly), "10"])
+@pytest.mark.nightly
 def test_ctrl_c_in_a_map_stops_its_running_items(program: Program, chunksize: str) -> None:
     assert run(program, "interrupted_map.py", chunksize) == ["1"]
 
@@ -84,12 +86,14 @@ def test_a_child_that_ends_leaves_the_files_of_its_parent(program: Program) -> N
     assert lines == ["0", "{100000}"]
 
 
+@pytest.mark.nightly
 def test_a_client_connects_again_after_a_fork(program: Program) -> None:
     lines = run(program, "fork.py")
     assert lines == ["0 0", "121 None 25"]
 
 
 @pytest.mark.parametrize("patching", ["early", "late"])
+@pytest.mark.nightly
 def test_a_client_works_with_gevent(program: Program, patching: str) -> None:
     lines = run(program, "with_gevent.py", patching)
     assert lines == ["2470 499500", "1 1000000", "None"]

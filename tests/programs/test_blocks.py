@@ -6,6 +6,8 @@ import pytest
 
 from tests.programs.conftest import SCRIPTS, Program
 
+pytestmark = pytest.mark.slow
+
 
 def run(program: Program, case: str, size: int | None = None) -> list[str]:
     program.copy(SCRIPTS / "blocks.py")
@@ -23,13 +25,11 @@ def test_each_item_has_its_own_outcome_and_runs_once(program: Program, size: int
     ]
 
 
-@pytest.mark.slow
 def test_a_crash_a_time_limit_and_a_retry_are_those_of_one_item(program: Program) -> None:
     lines = run(program, "crash_time_limit_and_retry", 1000)
     assert lines == ["{300: 'ExecutorDiedError', 650: 'TimeLimitError'}", "True", "True", "Counter({450: 1})"]
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_a_time_limit_stops_an_item_that_holds_the_gil(program: Program) -> None:
     lines = run(program, "held_gil", 1000)

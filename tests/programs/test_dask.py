@@ -37,7 +37,7 @@ from ray_sched.runtime import nesting
 from tests.programs.conftest import CONNECT, HOST, PACKAGES, results_here
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def client(group):
         yield client
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_arrays(client):
     x = da.from_array(np.arange(360_000.0).reshape(600, 600), chunks=200)
     arrays = (x + x.T).sum(), x.rechunk((600, 100))[::7].mean(axis=0), x @ x, x, x.map_blocks(lambda b: -b)
@@ -147,7 +147,6 @@ def test_a_shuffle_on_disk_appends(tmp_path):
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_data_frames(program):
     program.write({"main.py": CONNECT + """
@@ -205,6 +204,7 @@ def test_delayed_with_tuples_and_generators(client):
     assert [*count(3).compute(scheduler=client)] == [0, 1, 2]
 
 
+@pytest.mark.nightly
 def test_code_of_the_script_and_of_its_modules(program):
     program.write({
         "helper.py": """
@@ -258,7 +258,6 @@ def test_results_are_freed_as_they_are_used(client):
     eventually(lambda: not results_here(), "all are freed", details=lambda: [*map(os.stat, results_here())])
 
 
-@pytest.mark.slow
 def test_a_graph_may_have_more_tasks_than_can_be_open(client, monkeypatch):
     monkeypatch.setattr(computing, "MAX_OPEN_CALLS", 3)
     graph = {("x", 0): 0} | {("x", n + 1): (operator.add, ("x", n), ("x", n // 2)) for n in range(100)}
@@ -348,7 +347,7 @@ def test_locks_are_joined_only_after_their_calls_have_ended():
     assert names == ["a", "b", "b", "a", "a", "d"] and waits == [["c", "a"]]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_lock_ends_with_its_executor(client, tmp_path):
     def die(lock):
         lock.acquire()
@@ -415,7 +414,6 @@ def test_the_file_system_in_memory_is_refused(client):
         db.from_sequence("ab").to_textfiles("memory://refused/*.txt", scheduler=client)
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_all_executors_hash_alike_and_restarted_ones_too(client, tmp_path):
     def meet():
@@ -439,7 +437,7 @@ def noting(path, end):
     return dask.delayed(attempt)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_task_is_repeated_after_its_executor_has_died(client, tmp_path):
     task = noting(tmp_path / "attempts", lambda number: number if number == 4 else os._exit(1))
     assert (task(SerializableLock()) + 1).compute(scheduler=client) == 5
@@ -454,7 +452,6 @@ def test_a_task_is_repeated_after_its_executor_has_died(client, tmp_path):
     ],
     ids=["its own error", "no retries", "it appends"],
 )
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_a_task_is_not_repeated(client, tmp_path, end, error, given, options):
     with pytest.raises(error):
@@ -462,7 +459,6 @@ def test_a_task_is_not_repeated(client, tmp_path, end, error, given, options):
     assert (tmp_path / "attempts").read_text() == "+"
 
 
-@pytest.mark.slow
 def test_a_lost_result_is_made_again(client, tmp_path):
     pattern = f"/dev/shm/*/results-*-{HOST}.d/*"
 

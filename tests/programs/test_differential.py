@@ -109,6 +109,7 @@ def test_calls_give_what_they_give_in_a_copy_of_the_program(program: Program, gr
         compare()
 
 
+@pytest.mark.nightly
 def test_random_definitions_give_the_local_results(program: Program) -> None:
     """For a longer run: DEFINITION_SEEDS=20 pytest -s --timeout 0 -k random_definitions."""
     program.copy(SCRIPTS / "differential/random_definitions.py")
@@ -119,6 +120,7 @@ def test_random_definitions_give_the_local_results(program: Program) -> None:
         assert shown == f"0 of {steps} steps warned\n"
 
 
+@pytest.mark.nightly
 def test_random_programs_give_the_results_of_a_forked_pool(program: Program) -> None:
     """For 5,000 steps: PROGRAM_SEEDS=50 pytest -s --timeout 0 -k random_programs."""
     program.copy(SCRIPTS / "differential/random_programs.py")

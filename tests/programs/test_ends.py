@@ -83,6 +83,7 @@ def test_the_calls_of_a_program_end_if_it_dies(program: Program, attached: Group
             eventually(lambda: not client._kvs.existing([key]), "its shared value is removed")
 
 
+@pytest.mark.nightly
 def test_a_restarted_scheduler_finds_out_which_programs_have_died(program: Program, attached: Group) -> None:
     names = ("dies_before", "dies_meanwhile", "sleeps")
     with started(program, attached, dict.fromkeys(names, "sleeps")) as running:
@@ -98,6 +99,7 @@ def test_a_restarted_scheduler_finds_out_which_programs_have_died(program: Progr
         eventually(lambda: programs(attached) == alive, "the calls end", ENDS_S)
 
 
+@pytest.mark.nightly
 def test_another_program_finds_the_results(program: Program) -> None:
     program.write({
         "first.py": """

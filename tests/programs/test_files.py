@@ -10,6 +10,8 @@ import pytest
 
 from tests.programs.conftest import CONNECT, PACKAGES, Program
 
+pytestmark = pytest.mark.slow
+
 READ = (
     CONNECT
     + """
@@ -90,11 +92,13 @@ print(client.submit(pd.DataFrame.sum, pd.DataFrame({"a": [1, 2]})).result().to_d
 )
 
 
+@pytest.mark.nightly
 def test_packages_on_pythonpath(program: Program) -> None:
     program.write({"main.py": MEAN})
     assert program.run(PYTHONPATH=str(PACKAGES)) == "2.0\n{'a': 3}\n"
 
 
+@pytest.mark.nightly
 def test_packages_of_the_user(program: Program) -> None:
     """As `pip install --user` puts them: outside of any environment."""
     environment, user = program.folder / "environment", program.folder / "user"
@@ -148,7 +152,7 @@ def order():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_all_paths_of_a_module_name_the_programs_folder_and_its_code_is_the_sent_one(
     program: Program,
 ) -> None:

@@ -13,7 +13,7 @@ from ray_sched.web.tokens import new_token
 from tests.apps.shop import Project
 from tests.waiting import WAIT_S
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 SHOP = Path(__file__).parents[2] / "examples/shop"
 SERVICE = """

@@ -32,6 +32,8 @@ from ray_sched.wire import ports
 from tests.namespaces import ELSEWHERE
 from tests.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 SIZE = 250_000
 
 
@@ -68,7 +70,7 @@ def gated(folder):
 # --- one copy ---
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_grid_search_has_one_copy_of_the_data_and_the_same_scores(client, written):
     from sklearn.linear_model import RidgeClassifier
     from sklearn.model_selection import GridSearchCV
@@ -201,6 +203,7 @@ with ray_sched.connect(sys.argv[1], timeout_s=60) as client, client.joblib():
 
 
 @pytest.mark.cluster
+@pytest.mark.nightly
 def test_another_machine_fetches_the_data_once_and_refuses_a_writable_memmap(group, tmp_path):
     if subprocess.run(["env", *ELSEWHERE, "true"], check=False).returncode:
         pytest.skip("this user cannot create mount namespaces")
@@ -225,8 +228,8 @@ def test_an_error_cancels_the_tasks_that_wait(client, tmp_path):
     assert len([*tmp_path.iterdir()]) < 500
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["error", "interrupt", "timeout"])
+@pytest.mark.nightly
 def test_an_abort_stops_all_tasks(client, tmp_path, reason, request):
     def task(x):
         (tmp_path / f"{x}-{os.getpid()}").touch()
@@ -291,7 +294,6 @@ def test_nested_loops_use_threads_or_the_group(client):
     assert Parallel(batch_size=1, timeout=WAIT_S)(map(delayed(on_group), range(6))) == [*range(0, 18, 3)]
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_n_jobs_is_the_size_of_the_group_and_a_prediction_starts_no_threads(client, monkeypatch):
     from sklearn.ensemble import RandomForestClassifier
@@ -343,6 +345,7 @@ def change_in_place(program, way):
 
 
 @pytest.mark.parametrize("way", ["joblib", "submit", "map", "function", "only the argument"])
+@pytest.mark.nightly
 def test_an_argument_does_not_undo_a_change_in_a_large_variable(program, way):
     results, warnings = change_in_place(program, way)
     assert results == ["0 0", "1 0", "1 2", "0 0"]

@@ -14,7 +14,7 @@ from tests.commands import PATIENCE_S
 from tests.programs.conftest import SCRIPTS, Program
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 INSTALLED = """
 import threading
@@ -32,6 +32,7 @@ IN_LOCAL_GROUP = "from ray_sched.testing import local_group\nwith local_group():
 
 
 @pytest.mark.parametrize("arguments", [(), ("-c", IN_LOCAL_GROUP)], ids=["real", "local"])
+@pytest.mark.nightly
 def test_all_kinds_of_functions_are_called_and_enqueued(program: Program, arguments: tuple[str, ...]) -> None:
     late = "import ray_sched\n@ray_sched.function\ndef late():\n    return 'late'\n"
     program.copy(SCRIPTS / "jobs")
@@ -61,7 +62,7 @@ print(versions.greet.enqueue("you").result())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_jobs_and_keys_follow_a_change_of_the_code(program: Program, group: str) -> None:
     def deploy(version: str, parameters: str, statement: str) -> str:
         program.write({f"{version}/versions.py": VERSION.format(version=version, parameters=parameters)})
@@ -194,7 +195,7 @@ ray_sched.connect().function(abs, name="needy.module")  # its release ends
 }
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_module_may_need_its_setup_before_it_is_imported(program: Program) -> None:
     program.write(NEEDY)
     assert program.run() == "needy\n"

@@ -12,6 +12,8 @@ import pytest
 from tests.commands import PATIENCE_S
 from tests.programs.conftest import SCRIPTS
 
+pytestmark = pytest.mark.nightly
+
 PACKAGES = Path(__file__).parents[2] / "build" / "packages"
 FIRST_CELL = f"""
 %load_ext autoreload
@@ -239,7 +241,6 @@ def start():
     assert kernel.run("other = start()") == ""  # a program may want several groups
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("script", ["like_a_module.py", "whole_code.py", "rebuilt.py"])
 def test_cells_work_like_a_module(kernel: Kernel, script: str) -> None:
     for name in "tuning.py", "plugins.py":

@@ -220,6 +220,7 @@ print(client.submit(db.total).result(), client.submit(total).result())
 
 
 @pytest.mark.parametrize(("files", "expected"), PROGRAMS.values(), ids=PROGRAMS)
+@pytest.mark.nightly
 def test_program(files: dict[str, str], expected: str, program: Program) -> None:
     main = "shop/main.py" if "shop/main.py" in files else "main.py"
     program.write({**files, main: "import ray_sched\nclient = ray_sched.connect()\n" + files[main]})

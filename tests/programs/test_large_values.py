@@ -10,6 +10,8 @@ from tests.namespaces import ELSEWHERE
 from tests.programs.conftest import SCRIPTS
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = (SCRIPTS / "large_values/one_array.py").read_text()
 SERIES = (SCRIPTS / "large_values/series.py").read_text()
 
@@ -27,6 +29,7 @@ def test_arrays_that_a_program_no_longer_has_give_their_memory_to_new_ones(group
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(("place", "transfers"), [([], 0), (ELSEWHERE, 1)], ids=["here", "elsewhere"])
+@pytest.mark.nightly
 def test_an_array_travels_once_and_calls_outlive_its_file(group, tmp_path, place, transfers):
     if subprocess.run(["env", *place, "true"], check=False).returncode:
         pytest.skip("this user cannot create mount namespaces")

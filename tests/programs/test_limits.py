@@ -14,7 +14,7 @@ from tests.commands import run
 from tests.programs.conftest import HOST
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture
@@ -93,6 +93,7 @@ def test_a_stock_is_not_oversold(client, other, tmp_path):
     assert sum(sale.result() for sale in sales) == 10
 
 
+@pytest.mark.nightly
 def test_a_call_that_is_stopped_has_ended_when_the_next_one_starts(client, tmp_path):
     def write_for_ever():
         while True:
@@ -110,7 +111,6 @@ def test_a_call_that_is_stopped_has_ended_when_the_next_one_starts(client, tmp_p
 
 
 @pytest.mark.parametrize("rule", [{"lock": "async"}, {"limit": "async"}])
-@pytest.mark.slow
 def test_a_stopped_async_call_has_cleaned_up_when_the_next_one_starts(client, tmp_path, rule):
     async def roll_back():
         try:
@@ -170,6 +170,7 @@ def test_functions_on_all_executors_wait_for_a_lock_that_the_program_uses_too(cl
     assert [future.result(60) for future in futures] == [i for i in range(15) for _ in range(2)]
 
 
+@pytest.mark.nightly
 def test_status_shows_use_and_queue(client, tmp_path):
     def wait():
         while not (tmp_path / "go").exists():

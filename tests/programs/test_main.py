@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.programs.conftest import Program
+
+pytestmark = pytest.mark.slow
 
 
 def test_script_without_main_guard(program: Program) -> None:
@@ -22,6 +26,7 @@ print(square(3).result(), sum(client.map(square, range(100))))
     assert program.run() == "9 328350\n"
 
 
+@pytest.mark.nightly
 def test_a_comment_does_not_change_what_a_key_stands_for(program: Program) -> None:
     main = """
 import time

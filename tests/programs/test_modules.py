@@ -7,6 +7,8 @@ import pytest
 from tests.original import REAL_MODULES
 from tests.programs.conftest import SCRIPTS, Program
 
+pytestmark = pytest.mark.slow
+
 CONNECT = "import ray_sched\nclient = ray_sched.connect()\n"
 
 
@@ -62,6 +64,7 @@ print(work(4).result(), [*client.map(work, range(3))])
     assert program.run() == "8 [0, 2, 4]\n"
 
 
+@pytest.mark.nightly
 def test_package_with_relative_imports(program: Program) -> None:
     program.write({
         "shop/__init__.py": "from .prices import price",
@@ -92,6 +95,7 @@ def test_folder_without_init(program: Program) -> None:
     assert program.run() == "A\n"
 
 
+@pytest.mark.nightly
 def test_two_programs_with_modules_of_the_same_name(program: Program) -> None:
     main = (
         CONNECT
@@ -157,6 +161,7 @@ client.submit(lambda: settings.connection).result()
     assert "settings:connection cannot be pickled" in errors
 
 
+@pytest.mark.nightly
 def test_variables_that_stored_objects_and_returned_functions_use(program: Program) -> None:
     helper = """
 limit = 1
@@ -187,6 +192,7 @@ for each in given:
     assert program.run() == "2 3 4 5 6 7 8 9 "
 
 
+@pytest.mark.nightly
 def test_edited_module_and_helper(program: Program) -> None:
     """As in a notebook: a cell is run again, and a module is loaded again."""
     program.write({
@@ -252,6 +258,7 @@ print(double(1).result())
     assert program.run() == "2\n4\n"
 
 
+@pytest.mark.nightly
 def test_edited_dag_and_its_key(program: Program) -> None:
     main = """
 import time
@@ -289,6 +296,7 @@ print(both.options(key="dag-1")(5).result())
     ],
     ids=["empty folder", "package", "module", "checkout"],
 )
+@pytest.mark.nightly
 def test_references_beside_a_package_named_cloudburst(
     program: Program, files: dict[str, str], path: str
 ) -> None:
@@ -317,6 +325,7 @@ print(to_value([reference]).body == pickle.dumps([reference], 4))  # as original
         ("lib/added.py", "sys.path.insert(0, 'lib'); import added as module"),
     ],
 )
+@pytest.mark.nightly
 def test_a_module_that_only_the_executor_finds_is_that_of_the_run(program: Program, file, imports) -> None:
     main = f"""
 import importlib, sys
@@ -332,6 +341,7 @@ print(*{{*client.map(read, ["computed"] * 30)}})
         assert program.run(cwd=program.folder / folder) == f"{value}\n"
 
 
+@pytest.mark.nightly
 def test_objects_stay_loaded_only_for_their_version_of_a_program(program: Program) -> None:
     program.copy(SCRIPTS / "loaded_objects.py")
     for version in "12":

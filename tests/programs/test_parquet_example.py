@@ -10,7 +10,7 @@ import pytest
 
 import ray_sched
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "parquet.py"
 

@@ -17,7 +17,7 @@ from tests.commands import run
 from tests.programs.conftest import HOST, SCRIPTS, results_here
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture
@@ -77,6 +77,7 @@ def test_dags_take_futures(client, gate):
     assert [each.result() for each in futures] == [100_001, 100_002]
 
 
+@pytest.mark.nightly
 def test_a_call_is_held_at_the_scheduler_and_says_for_what(client, gate):
     first = gate(-1)
     second = client.submit(abs, first)
@@ -86,6 +87,7 @@ def test_a_call_is_held_at_the_scheduler_and_says_for_what(client, gate):
     assert second.result() == 1
 
 
+@pytest.mark.nightly
 def test_errors_and_cancellations_reach_all_later_calls_and_name_their_cause(client, gate):
     failing, waiting = gate(lambda: 1 / 0), client.submit(abs, gate(1))
     after_error, after_cancel = failing, waiting
@@ -208,7 +210,7 @@ else:
 
 
 @pytest.mark.parametrize(("inner", "outer"), [(False, False), (True, True), (False, True)])
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_chain_runs_after_its_program_has_ended(program, inner, outer):
     program.write({"main.py": f"""
 import os, time, numpy, ray_sched
@@ -231,7 +233,7 @@ step.options(detached={outer})(step.options(detached={inner})(0, os.getcwd()), o
     eventually(lambda: not results_here(), "the result is freed")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_functions_of_a_chain_agree_about_the_scripts_classes(program):
     program.write({"main.py": (SCRIPTS / "chains.py").read_text()})
     assert program.run() == "all\n"

@@ -22,6 +22,7 @@ def areas(squares):
 """
 
 
+@pytest.mark.nightly
 def test_every_pool_ends(program: Program) -> None:
     program.write({
         "main.py": CONNECT + """
@@ -62,6 +63,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.nightly
 def test_processes_run_the_programs_functions(program: Program, kind: str) -> None:
     """They are defined in the program's `__main__`, or in a module of its own."""
     task = f"{WORK}\ndef task():\n    import concurrent.futures, multiprocessing, joblib{KINDS[kind]}\n"
@@ -97,6 +99,7 @@ print(client.submit(task).result(timeout=100))
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+@pytest.mark.nightly
 def test_each_start_method_gives_the_result_or_an_error(program: Program, method: str) -> None:
     program.copy(SCRIPTS / "processes/start_methods.py")
     refused, exit_code = ("ran", "ran") if method == "fork" else ("refused", 1)
@@ -114,6 +117,7 @@ def scaled(x): return x * scale + offset
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+@pytest.mark.nightly
 def test_the_tasks_of_a_pool_share_the_state_of_the_script(program: Program, method: str) -> None:
     program.copy(SCRIPTS / "processes/initializers.py")
     program.write({"settings.py": SETTINGS})
@@ -127,22 +131,26 @@ def test_the_tasks_of_a_pool_share_the_state_of_the_script(program: Program, met
     ]  # fmt: skip
 
 
+@pytest.mark.nightly
 def test_executor_restarts_while_a_process_of_the_last_function_runs(program: Program) -> None:
     program.copy(SCRIPTS / "processes/restart.py")
     assert program.run() == "died\nrestarted\nended\n"
 
 
+@pytest.mark.nightly
 def test_signals(program: Program) -> None:
     """Functions do not run in the main thread, but their processes do, and get signals as usual."""
     program.copy(SCRIPTS / "processes/signals.py")
     assert program.run() == "True\nTrue True\n"
 
 
+@pytest.mark.nightly
 def test_functions_leave_no_zombies(program: Program) -> None:
     program.copy(SCRIPTS / "processes/zombies.py")
     assert program.run() == "reaped\n"
 
 
+@pytest.mark.nightly
 def test_a_function_that_uses_ray_keeps_its_executor(program: Program) -> None:
     program.copy(SCRIPTS / "processes/with_ray.py")
     assert program.run() == "True\nTrue\nTypeError\nTrue\n"

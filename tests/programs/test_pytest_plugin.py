@@ -11,7 +11,7 @@ import pytest
 import ray_sched
 from tests.programs.conftest import SCRIPTS, Program
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/testing.md"
 FILE = re.compile(r"^```(?:python|ini)\n# (\S+)\n(.*?)^```", re.MULTILINE | re.DOTALL)

@@ -19,6 +19,7 @@ for cell in open("cells.py").read().split("# %% ")[1:]:
 @pytest.mark.parametrize(
     "script", [pytest.param("like_a_module.py", marks=pytest.mark.slow), "whole_code.py", "rebuilt.py"]
 )
+@pytest.mark.nightly
 def test_the_cells_of_a_script(program: Program, script: str) -> None:
     modules = {name: (SCRIPTS / name).read_text() for name in ("tuning.py", "plugins.py")}
     program.write({"main.py": RUN_CELLS, "cells.py": (SCRIPTS / script).read_text(), **modules})

@@ -3,7 +3,11 @@ group."""
 
 from __future__ import annotations
 
+import pytest
+
 from tests.programs.conftest import SCRIPTS, Program
+
+pytestmark = pytest.mark.slow
 
 CONNECT = "import os, ray_sched\nclient = ray_sched.connect()\n"
 SET = """

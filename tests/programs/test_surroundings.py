@@ -12,6 +12,8 @@ import pytest
 import ray_sched
 from tests.programs.conftest import SCRIPTS, Program
 
+pytestmark = pytest.mark.nightly
+
 SEED = int(os.environ.get("SEED", "1"))
 
 
@@ -42,7 +44,6 @@ def test_a_notebook_and_its_calls_run_the_same_code(group: str, tmp_path: Path) 
     copied("autoreload", tmp_path, group).run(IPYTHONDIR=str(tmp_path / ".ipython"))
 
 
-@pytest.mark.nightly
 def test_a_thread_that_a_function_has_left_keeps_its_folder(group: str, tmp_path: Path) -> None:
     first, second = (copied("rows", tmp_path / name, group) for name in "ab")
     first.run("main.py", "left_thread")

@@ -6,6 +6,8 @@ import pytest
 
 from tests.programs.conftest import SCRIPTS, Program
 
+pytestmark = pytest.mark.nightly
+
 CONNECT = "import os, random, time\nimport ray_sched\nclient = ray_sched.connect()\n"
 
 
@@ -47,7 +49,6 @@ list(client.map(inverse, range(500), ["x" * 1000] * 500))
     assert "x" * 100 not in errors
 
 
-@pytest.mark.slow
 def test_only_the_items_that_end_their_executors_get_an_error(program: Program) -> None:
     program.write({
         "main.py": CONNECT + """

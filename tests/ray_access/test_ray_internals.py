@@ -68,6 +68,7 @@ def test_private_parts_are_recognized(source: str) -> None:
     assert uses_private_parts(source)
 
 
+@pytest.mark.slow
 def test_only_one_module_uses_private_parts_of_ray() -> None:
     found = [file.name for file in PACKAGE.rglob("*.py") if uses_private_parts(file.read_text())]
     assert found == ["ray_internals.py"]

@@ -168,6 +168,7 @@ def test_clients_reach_only_what_they_may_reach_directly(
         assert not refused.poll(0)
 
 
+@pytest.mark.slow
 def test_a_client_that_stays_away_is_forgotten(
     scheduler: Scheduler,
     client: Connection,

@@ -14,7 +14,7 @@ from tests.commands import run
 from tests.released.__main__ import RELEASES, ROOT
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 HOST, OLD_HOST = module_addresses(__name__, 2)
 ADVICE = f"the group runs ray_sched {ray_sched.__version__} (protocol 2), but the client runs ray_sched 0.7.0"

@@ -29,6 +29,7 @@ def next_command(world: SchedulerWorld, rng: random.Random) -> str:
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(50))
+@pytest.mark.slow
 def test_in_the_end_executors_have_the_functions_of_the_dags(seed: int) -> None:
     rng, world = random.Random(seed), SchedulerWorld()
     commands = [f"config manual {rng.choice(['', 'local', 'local capacity=2'])}"]

@@ -192,6 +192,7 @@ def answer(actor: ActorClient, method: str, *args: Any) -> Future[Any]:
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "20"))))
+@pytest.mark.slow
 def test_the_catalogs_converge_and_no_key_runs_twice(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -164,6 +164,7 @@ def test_a_group_migrates_only_its_own_dags(old: OldStore) -> None:
     old.check()
 
 
+@pytest.mark.slow
 def test_a_migration_that_stops_at_any_write_is_completed(old: OldStore) -> None:
     class CrashError(Exception):
         pass

@@ -56,6 +56,7 @@ def test_everything_works_with_a_key_over_one_port(actors: dict[str, Any], keys_
         assert client.get("one port") == [1]
 
 
+@pytest.mark.slow
 def test_functions_on_different_executors_exchange_messages(alice: ray_sched.Client) -> None:
     def meet(library: Any, own: str, other: str) -> Any:
         library.put(own, library.getid())
@@ -79,6 +80,7 @@ def test_functions_on_different_executors_exchange_messages(alice: ray_sched.Cli
     assert call.get(2 * WAIT_S) == ["left", "right"]
 
 
+@pytest.mark.slow
 def test_each_port_admits_only_the_keys_that_the_documentation_names(
     alice: ray_sched.Client, keys_folder: Path, tmp_path: Path
 ) -> None:
@@ -131,6 +133,7 @@ def test_clients_are_added_and_removed_without_a_restart(actors: dict[str, Any],
 
 
 @pytest.mark.parametrize("host", [HOST, f"{HOST}:{RELAY}"], ids=["ports", "relay"])
+@pytest.mark.slow
 def test_a_revoked_client_is_disconnected(
     alice: ray_sched.Client, keys_folder: Path, host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +160,7 @@ def test_a_revoked_client_is_disconnected(
 @pytest.mark.parametrize(
     "revoke", [Path.unlink, lambda file: file.write_text("")], ids=["deleted", "emptied"]
 )
+@pytest.mark.slow
 def test_only_the_connections_of_a_revoked_key_end(
     ip: str, tmp_path: Path, revoke: Callable[[Path], object]
 ) -> None:

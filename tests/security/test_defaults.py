@@ -54,8 +54,8 @@ def answer_to_another_user(host: str) -> str:
 
 
 @needs_root
-@pytest.mark.slow
 @pytest.mark.cluster
+@pytest.mark.nightly
 def test_a_plain_up_is_private_and_persistent(ip: str, state: Path) -> None:
     store = state / "stores" / f"{ip}.db"
     with up(ip) as printed, ray_sched.connect(ip) as client:
@@ -121,6 +121,7 @@ def test_a_full_disk_stops_no_plain_call(ip: str, state: Path) -> None:
 
 
 @needs_root
+@pytest.mark.slow
 def test_a_local_group_is_private_with_any_loopback_address(ip: str) -> None:
     from ray_sched import local  # it imports Ray
 

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import psutil
+import pytest
 import zmq
 from google.protobuf.message import Message
 
@@ -116,6 +117,7 @@ def send_to_relay(hostile: list[bytes]) -> None:
                 pass
 
 
+@pytest.mark.slow
 def test_the_control_plane_neither_reads_the_bait_nor_fails(bait: Bait, tmp_path: Path) -> None:
     config = Config(host=HOST, mgmt=MGMT).replace(
         **{

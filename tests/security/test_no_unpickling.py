@@ -62,7 +62,9 @@ def unpicklers(source: str) -> set[str]:
         elif isinstance(node, ast.Call):
             names.add(ast.unparse(node.func))
     return {
-        name for name in names if re.fullmatch(rf"({PICKLERS})(\..*)?|(?!json\.)(.*\.)?({READERS})", name)
+        name
+        for name in names
+        if re.fullmatch(rf"({PICKLERS})(\..*)?|(?!(json|tomllib)\.)(.*\.)?({READERS})", name)
     }
 
 

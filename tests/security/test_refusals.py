@@ -141,6 +141,7 @@ def test_djangos_enqueue_raises_the_refusal_and_leaves_no_row(tmp_path: Path) ->
 
 
 @pytest.mark.usefixtures("program")
+@pytest.mark.slow
 def test_a_connected_client_learns_that_its_group_refuses_it_now(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:

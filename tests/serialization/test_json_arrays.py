@@ -15,6 +15,7 @@ PROGRAM = (Path(__file__).with_name("scripts") / "data_frames.py").read_text()
 
 
 @pytest.mark.heavy
+@pytest.mark.slow
 def test_data_frames_are_arguments_and_results() -> None:
     path = {} if importlib.util.find_spec("pandas") else {"PYTHONPATH": str(PACKAGES)}
     subprocess.run([sys.executable, "-c", PROGRAM], env={**os.environ, **path}, check=True, timeout=240)

@@ -30,6 +30,7 @@ def rows(folder: Path, *arguments: str) -> tuple[str, list[dict[str, str]]]:
         return result.output, list(csv.DictReader(file))
 
 
+@pytest.mark.slow
 def test_all_installed_policies_are_compared(tmp_path: Path) -> None:
     output, policies = rows(tmp_path, "--references", "1")
     assert output.startswith("6 executors on 2 nodes, 1 scheduler group, 30 calls/s, 6 s including")
@@ -41,6 +42,7 @@ def test_all_installed_policies_are_compared(tmp_path: Path) -> None:
         assert row["policy"] in output
 
 
+@pytest.mark.slow
 def test_a_field_of_the_scenario_or_a_setting_can_vary(tmp_path: Path) -> None:
     output, (idle, busy) = rows(tmp_path, "--policy", "random", "--vary", "load=0.2, 0.4")
     assert "1 scheduler group, 12 to 24 calls/s, 6 s including" in output
@@ -55,6 +57,7 @@ def test_a_field_of_the_scenario_or_a_setting_can_vary(tmp_path: Path) -> None:
     assert float(keep["left_out"]) > 0
 
 
+@pytest.mark.nightly
 def test_a_cluster_grows_for_a_peak_and_shrinks_afterwards(tmp_path: Path) -> None:
     day = ("--arrivals", "day", "--duration-s", "1800", "--load", "0.25", "--service-ms", "5000")
     nodes = ("--executors", "20", "--node-start-s", "30", "--set", "executor.idle_timeout_s=60")
@@ -72,6 +75,7 @@ def test_a_cluster_grows_for_a_peak_and_shrinks_afterwards(tmp_path: Path) -> No
     assert starting["present"] < starting["wanted"], "nodes take time to start"
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_bytes_whatever_the_hash_seed(tmp_path: Path) -> None:
     written = []
     for number in ("1", "2"):
@@ -90,6 +94,7 @@ def test_the_same_seed_gives_the_same_bytes_whatever_the_hash_seed(tmp_path: Pat
     assert written[0] == written[1]
 
 
+@pytest.mark.slow
 def test_another_seed_gives_other_figures() -> None:
     one, two = (sim("--policy", "random", "--seed", seed).output.splitlines()[-1] for seed in "12")
     assert one != two
@@ -124,6 +129,7 @@ def test_errors_are_one_line(
 
 
 @pytest.mark.parametrize("option", ["--timeline", "--csv"])
+@pytest.mark.slow
 def test_only_an_earlier_output_is_overwritten(tmp_path: Path, option: str) -> None:
     file = tmp_path / "run"
     for content in '{"traceEvents": []}', "time_s,dag\n0,0\n":
@@ -137,6 +143,7 @@ def test_only_an_earlier_output_is_overwritten(tmp_path: Path, option: str) -> N
         assert file.read_text().splitlines()[1].startswith(policy)
 
 
+@pytest.mark.slow
 def test_the_share_of_calls_on_labelled_nodes_is_shown(tmp_path: Path) -> None:
     arguments = ("--policy", "random", "--label", "disk=ssd", "--vary", "labelled-nodes=1,2")
     output, (one, both) = rows(tmp_path, *arguments)
@@ -146,6 +153,7 @@ def test_the_share_of_calls_on_labelled_nodes_is_shown(tmp_path: Path) -> None:
     assert "label must be NAME=VALUE, got 'ssd'" in sim("--label", "ssd").output
 
 
+@pytest.mark.slow
 def test_options_go_to_the_custom_policy_and_its_errors_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,6 +174,7 @@ class ByLabel(Policy):
     assert int(faulty["policy_errors"]) >= int(faulty["completed"]) > 0
 
 
+@pytest.mark.slow
 def test_the_command_of_the_example_policy_shows_more_cache_hits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,6 +186,7 @@ def test_the_command_of_the_example_policy_shows_more_cache_hits(
     assert float(default["hit_rate"]) < 0.8 < 0.95 < float(example["hit_rate"])
 
 
+@pytest.mark.slow
 def test_calls_run_near_their_data_under_a_load_that_misses_would_not_allow(tmp_path: Path) -> None:
     scenario = "--call one-shot --references 1 --keys 300 --skew 0 --cache-keys 50 --miss-ms 200 --load 0.4"
     file = tmp_path / "sim.csv"

@@ -26,7 +26,7 @@ def run(policy: str, config: dict[str, Any] | None = None, **scenario: Any) -> S
 
 
 @pytest.mark.parametrize("call", ["one-shot", "dag"])
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_executors_that_report_their_load_share_one_queue(call: str) -> None:
     """The mean time in an M/M/c queue follows from Erlang's formula for the probability to wait."""
     servers, load = 4, 0.7
@@ -55,6 +55,7 @@ def test_all_costs_add_to_the_latency() -> None:
 @pytest.mark.parametrize(
     ("size", "must_wait"), [({}, False), ({"max_cpus": 2}, True), ({"max_memory": 1.0}, True)]
 )
+@pytest.mark.slow
 def test_drawn_sizes_overload_a_node_that_suffices_without_them(
     size: dict[str, Any], must_wait: bool
 ) -> None:
@@ -69,6 +70,7 @@ def test_drawn_sizes_overload_a_node_that_suffices_without_them(
 # --- policies and settings ---
 
 
+@pytest.mark.slow
 def test_locality_uses_the_caches() -> None:
     scenario: dict[str, Any] = {
         "load": 0.2, "references": 1, "keys": 500, "cache_keys": 50, "duration_s": 20,
@@ -78,6 +80,7 @@ def test_locality_uses_the_caches() -> None:
     assert locality.utilization < chance.utilization
 
 
+@pytest.mark.slow
 def test_cloudburst_executors_get_the_next_one_shot_call_after_their_status() -> None:
     outcome = run(
         "random", NO_PERIODS, executors=4, reports="original", call="one-shot", mode="cluster", load=3,
@@ -87,6 +90,7 @@ def test_cloudburst_executors_get_the_next_one_shot_call_after_their_status() ->
     assert outcome.utilization > 0.8
 
 
+@pytest.mark.slow
 def test_a_group_learns_by_gossip_which_executors_hold_a_function() -> None:
     # Three executors hold the function. They report to the first group, where the DAG was created.
     scenario: dict[str, Any] = {
@@ -125,6 +129,7 @@ def test_a_group_learns_by_gossip_which_executors_hold_a_function() -> None:
     ),
     st.sampled_from(["random", "round-robin", "locality"]),
 )
+@pytest.mark.slow
 def test_each_call_is_completed_refused_or_in_flight(scenario: Scenario, policy: str) -> None:
     config = Config().replace(**{"policy.name": policy, "policy.max_recent_calls": 50})
     outcome = simulate(scenario, config)

@@ -14,7 +14,11 @@ from ray_sched.runtime import nesting
 from tests.system.conftest import CONFIG
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.filterwarnings("ignore:this group loses its jobs")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cluster,
+    pytest.mark.filterwarnings("ignore:this group loses its jobs"),
+]
 
 
 @pytest.fixture(scope="module")

@@ -130,6 +130,7 @@ def test_an_error_in_a_with_block_cancels_the_calls_that_wait(group: Group, tmp_
 
 
 @pytest.mark.parametrize("way", ["as_completed", "wait", "done", "polling", "with", "asyncio"])
+@pytest.mark.slow
 def test_each_way_to_wait_for_a_nested_call_frees_capacity(client: Client, way: str) -> None:
     @client.function
     def leaves(depth: int) -> int:
@@ -349,6 +350,7 @@ def test_map_takes_long_calls_among_short_ones_and_futures_as_arguments(client: 
     assert list(client.map(square, futures)) == [x**4 for x in range(40)]
 
 
+@pytest.mark.slow
 def test_map_with_retries_is_complete_even_if_executors_die(client: Client, tmp_path: Path) -> None:
     def risky(x: int, folder: str = str(tmp_path)) -> int:
         if x == 25 and once_in(folder, str(x)):
@@ -406,6 +408,7 @@ def test_calls_with_the_same_key_run_once(client: Client, tmp_path: Path) -> Non
         remote(folder, "coffee").result(WAIT_S)
 
 
+@pytest.mark.slow
 def test_a_cancelled_call_never_runs_and_a_running_one_is_stopped(client: Client, tmp_path: Path) -> None:
     folder, count = str(tmp_path), CONFIG.executor.count
     running = [client.submit(hold, folder, f"running {number}") for number in range(count)]
@@ -522,6 +525,7 @@ def test_a_dag_is_replaced_without_a_failed_call(client: Client) -> None:
 # --- state ---
 
 
+@pytest.mark.slow
 def test_no_update_of_shared_state_is_lost(client: Client) -> None:
     hits_key, tags_key, cart_key = (f"api_{name}_{uuid.uuid4()}" for name in ("hits", "tags", "cart"))
 

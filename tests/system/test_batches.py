@@ -14,6 +14,8 @@ from ray_sched.client.calls import batches
 from ray_sched.client.transport.connection import Connection
 from ray_sched.wire import ports
 
+pytestmark = pytest.mark.slow
+
 
 def test_calls_share_messages_but_neither_errors_nor_refusals(client, monkeypatch):
     sent, send = [], Connection.send_request
@@ -112,7 +114,7 @@ def test_a_long_call_among_short_ones_holds_no_result_back(client, tmp_path):
     assert long.result(60) == 700
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_call_that_ends_its_executor_costs_itself_alone(client, tmp_path):
     @client.function
     def work(x, file):

@@ -86,6 +86,7 @@ def restart(group: Group, role: str) -> None:
     eventually(lambda: group.status().get(role, {}).get("pid", pid) != pid, f"{role} has restarted")
 
 
+@pytest.mark.nightly
 def test_reads_equal_those_of_a_dictionary_while_the_store_and_executors_restart(
     group: Group, client: Client
 ) -> None:

@@ -25,6 +25,8 @@ from ray_sched.config.fields import fields
 from ray_sched.ray_access import ray_connection
 from tests.system.conftest import CONFIG
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
 """`test_guides.py` runs the guides, whose examples are files and commands."""
@@ -71,7 +73,7 @@ def test_a_web_server_answers_with_predictions(names: dict[str, Any]) -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_programs_print_their_results(
     names: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -84,7 +86,7 @@ def test_programs_print_their_results(
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_tokens_are_streamed_and_links_checked(
     names: dict[str, Any], client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -107,6 +109,7 @@ def test_a_test_of_a_program_passes(client: Client) -> None:
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if EXAMPLE.search(page.read_text())], ids=lambda page: page.stem
 )
+@pytest.mark.nightly
 def test_the_examples_of_a_page_run_in_their_order(names: dict[str, Any], group: Group, page: Path) -> None:
     for language, code in EXAMPLE.findall(page.read_text().replace("HEAD", group.name)):
         if language == "python":

@@ -13,6 +13,8 @@ from ray_sched.blobs.reader import Reader
 from ray_sched.wire.codec import MAX_UNREAD_ITEMS
 from tests.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def key():

@@ -50,5 +50,6 @@ def marks_of(guide: Path) -> list[pytest.MarkDecorator]:
     [pytest.param(guide, marks=marks_of(guide)) for guide in GUIDES],
     ids=lambda guide: guide.stem,
 )
+@pytest.mark.nightly
 def test_a_guide_gives_the_results_that_it_shows(guide: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     follow(guide, CONFIG.host, CONFIG.web.port, monkeypatch)

@@ -23,7 +23,7 @@ from ray_sched.cluster.group import Group
 from tests.system.conftest import CONFIG
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 HEADERS = {"Authorization": f"Bearer {CONFIG.web.token}"}
 
@@ -185,6 +185,7 @@ def test_a_call_has_the_options_of_its_decorator(http: httpx.Client, client: Cli
         assert (tmp_path / str(number)).read_text() == "." * runs
 
 
+@pytest.mark.nightly
 def test_a_running_call_is_cancelled(http: httpx.Client) -> None:
     path = f"/calls/{http.post('/functions/wait?wait=false', json=[60]).json()['id']}"
     eventually(lambda: http.get(f"/api{path}").json()["arguments"], "an executor has read its arguments")
@@ -237,7 +238,6 @@ def test_the_page_sees_the_group_and_its_calls(http: httpx.Client, group: Group)
     assert any("call" in event["text"] for event in call["events"])
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_the_server_does_what_its_openapi_document_says(http: httpx.Client) -> None:
     document = http.get("/openapi.json").json()
@@ -374,8 +374,8 @@ def test_calls_of_other_programs_are_followed(http: httpx.Client, client: Client
     assert http.get("/calls/both").status_code == 404, "a key of the store, but no call"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", [names.WEB, names.INGRESS])
+@pytest.mark.nightly
 def test_calls_are_found_after_a_restart(
     http: httpx.Client, client: Client, group: Group, tmp_path: Path, role: str
 ) -> None:

@@ -34,7 +34,7 @@ from ray_sched.web.tokens import RECORDS
 from tests.system.conftest import CONFIG
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 Connect = Callable[[str], httpx.Client]
 
@@ -217,6 +217,7 @@ def new_token(name: str) -> str:
     return command("new", name, "--allow", "shown", "--allow", "refuse").splitlines()[0]
 
 
+@pytest.mark.nightly
 def test_a_token_is_made_listed_and_revoked(connect: Connect, client: Client, group: Group) -> None:
     def status() -> int | None:
         with suppress(httpx.TransportError):

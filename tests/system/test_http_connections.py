@@ -11,7 +11,7 @@ import ray_sched
 from tests.system.conftest import CONFIG
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -38,7 +38,7 @@ from tests.system.conftest import CONFIG
 from tests.waiting import WAIT_S
 from tests.web.random_functions import random_functions
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 ADDRESS = f"http://{CONFIG.host}:{CONFIG.web.port}"
 HEADERS = {"Authorization": f"Bearer {CONFIG.web.token}"}
@@ -69,7 +69,7 @@ def test_a_file_arrives_in_a_form_and_as_the_body(client: Client) -> None:
     assert post(files={"image": JPEG[1:]})["status"] == 422
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_large_arguments_arrive_in_every_kind_of_call(http: httpx.Client, client: Client) -> None:
     def checksum(x: bytes | list[bytes]) -> int:
         return zlib.crc32(x if isinstance(x, bytes) else b"".join(x))
@@ -96,7 +96,6 @@ def test_large_arguments_arrive_in_every_kind_of_call(http: httpx.Client, client
     client.delete_dag("checked")
 
 
-@pytest.mark.slow
 def test_the_openai_client_reads_a_stream_and_its_errors(client: Client) -> None:
     import openai
 
@@ -159,7 +158,6 @@ def test_every_route_gives_the_same_json(http: httpx.Client, client: Client) -> 
     assert streamed[0] == result and streamed[1].startswith("data:image/jpeg;base64,")
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_no_response_contradicts_the_document(http: httpx.Client, client: Client) -> None:
     functions = random_functions(int(os.environ.get("SEED", "0")), 15)
@@ -199,7 +197,6 @@ def test_no_response_contradicts_the_document(http: httpx.Client, client: Client
     assert len(answered) > len(functions) / 2
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_large_bodies_take_little_memory_and_hold_up_nobody(
     http: httpx.Client, client: Client, group: Group

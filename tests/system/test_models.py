@@ -26,7 +26,7 @@ from ray_sched.errors import BadMessageError
 from tests.system.conftest import CONFIG, HOST
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 URL, HEADERS = f"http://{CONFIG.host}:{CONFIG.web.port}", {"Authorization": f"Bearer {CONFIG.web.token}"}
 FILLS: dict[str, Any] = {"batch_wait_s": 60}
@@ -126,7 +126,7 @@ def test_settings_need_the_code(client: Client) -> None:
 # --- setup ---
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_what_setup_sets_stays_and_its_release_ends_with_the_program(group: Group, own: Client) -> None:
     script: dict[str, Any] = {"__name__": "__main__", "functools": functools, "os": os}
     exec(
@@ -144,6 +144,7 @@ def test_what_setup_sets_stays_and_its_release_ends_with_the_program(group: Grou
     eventually(lambda: not replicas(group, "kept"), "the release ends")
 
 
+@pytest.mark.nightly
 def test_setup_sets_a_variable_of_a_module(
     own: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,7 +201,6 @@ def test_a_dag_calls_a_function_with_setup_in_its_release(group: Group, own: Cli
     assert pinned and all(settings_in(name) == NO_SETTINGS for name in pinned)
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_a_dag_with_a_name_keeps_the_release_of_its_function_and_passes_on_its_time_limit(
     group: Group, client: Client, own: Client
@@ -223,7 +223,6 @@ def test_a_dag_with_a_name_keeps_the_release_of_its_function_and_passes_on_its_t
         client.delete_dag("with setup")
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_a_dag_with_a_name_is_replaced_only_when_its_new_function_has_loaded(
     client: Client, own: Client
@@ -241,6 +240,7 @@ def test_a_dag_with_a_name_is_replaced_only_when_its_new_function_has_loaded(
         client.delete_dag("replaced")
 
 
+@pytest.mark.nightly
 def test_an_error_in_setup_is_the_error_of_its_calls(own: Client) -> None:
     def load() -> None:
         raise FileNotFoundError("no weights")
@@ -250,7 +250,7 @@ def test_an_error_in_setup_is_the_error_of_its_calls(own: Client) -> None:
             future.result()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_async_functions_and_generators_have_a_setup_which_may_be_async(own: Client) -> None:
     words: list[str] = []
 
@@ -267,7 +267,6 @@ def test_async_functions_and_generators_have_a_setup_which_may_be_async(own: Cli
     assert [*own.function(tokens, setup=load).stream()] == ["a", "b"]
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_no_call_waits_for_a_load_after_a_kill_or_with_new_code(
     group: Group, client: Client, own: Client, tmp_path: Path
@@ -306,7 +305,6 @@ def test_no_call_waits_for_a_load_after_a_kill_or_with_new_code(
         client.function(abs, name="gated")
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_requests_stay_with_the_old_version_if_the_setup_of_a_new_one_crashes(own: Client) -> None:
     old = own.function(os.getpid, name="crashing", setup=dict)().result(WAIT_S)

@@ -20,14 +20,13 @@ from ray_sched.wire.ports import CONNECT, RELAY
 from tests.one_port import program_with_ports
 from tests.system.conftest import CONFIG
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 
 class Groups(BaseManager):
     """Lets the tests in the namespace use the group's handle."""
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_all_tests_of_the_api_pass_over_one_port(group: Group, tmp_path: Path) -> None:
     key = secrets.token_hex()

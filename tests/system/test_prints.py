@@ -11,6 +11,8 @@ import ray_sched
 from tests.system.conftest import HOST
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def lines(capsys):
     return [line for line in capsys.readouterr().err.splitlines() if line.startswith("[")]

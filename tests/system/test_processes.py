@@ -123,6 +123,7 @@ def test_calls_go_on_while_the_scheduler_and_the_policy_are_stopped(
             os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.nightly
 def test_short_calls_that_a_dead_executor_has_not_started_go_on(client: Client, tmp_path: Path) -> None:
     """The executor is suspended, and then restarts, within this group's long time-out."""
     executor = psutil.Process(client.submit(os.getpid).result(WAIT_S))
@@ -193,6 +194,7 @@ def test_dags_and_pins_survive_the_death_of_all_actors_but_the_store(
     eventually(lambda: pins(group) == before, "the pins are the same", details=lambda: (before, pins(group)))
 
 
+@pytest.mark.nightly
 def test_functions_with_setup_stay_ready_through_the_death_of_all_actors_but_the_store(
     group: Group, client: Client, tmp_path: Path
 ) -> None:

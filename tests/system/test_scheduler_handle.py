@@ -23,7 +23,7 @@ from ray_sched.ray_access import named_actors
 from ray_sched.serialization import own_modules
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 CALL_ID = r"[0-9a-f]{16}-\d+"
 

@@ -13,6 +13,8 @@ from ray_sched.kvs.client import KvsClient
 from tests.system.conftest import HOST
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def is_stored(client, key):
     try:

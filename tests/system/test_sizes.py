@@ -16,7 +16,11 @@ from ray_sched.runtime import nesting
 from tests.system.conftest import CONFIG
 from tests.waiting import WAIT_S
 
-pytestmark = [pytest.mark.cluster, pytest.mark.filterwarnings("ignore:this group loses its jobs")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cluster,
+    pytest.mark.filterwarnings("ignore:this group loses its jobs"),
+]
 
 SIZE: Any = {"num_cpus": 2, "memory": "10MB"}
 STATED = [2, 10**7]

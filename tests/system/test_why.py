@@ -15,7 +15,7 @@ from ray_sched.cluster.group import Group
 from tests.system.conftest import CONFIG
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def trace(group: Group, name: str, *parts: str) -> str:

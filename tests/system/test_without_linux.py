@@ -13,7 +13,7 @@ from ray_sched.cluster.group import Group
 from ray_sched.wire.ports import RELAY
 from tests.system.conftest import CONFIG
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize("host", [CONFIG.host, f"{CONFIG.host}:{RELAY}"], ids=["direct", "relay"])

@@ -17,7 +17,7 @@ from tests.system.conftest import CONFIG
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import LegacyClient
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def meet(library: object, folder: str, number: int, expected: int) -> int:
@@ -70,7 +70,7 @@ def test_no_call_waits_behind_a_long_one_while_an_executor_is_idle(client: Clien
         go.unlink()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_no_call_of_a_cloudburst_client_is_refused_because_executors_are_busy(client: Client) -> None:
     """The Cloudburst scheduler refuses calls after the first thousand within five seconds."""
     client.register(lambda _, x: 2 * x, "double")
@@ -92,6 +92,7 @@ def has(client: Client, key: str) -> bool:
     return True
 
 
+@pytest.mark.nightly
 def test_a_crash_fails_only_the_call_that_ran(client: Client) -> None:
     def work(library: object, number: int) -> int:
         if number == 50:
@@ -110,7 +111,6 @@ def test_a_crash_fails_only_the_call_that_ran(client: Client) -> None:
     assert failed == [50]
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
 def test_a_large_dag_is_created_while_the_machine_is_busy(client: Client) -> None:
     names = [f"count {number}" for number in range(300)]

@@ -22,6 +22,7 @@ def client() -> Iterator[Client]:
 
 @pytest.mark.parametrize("functions", [["new"], ["new", "other"]], ids=["chain", "steps"])
 @pytest.mark.parametrize("lock", [None, "held"], ids=["queued", "locked"])
+@pytest.mark.slow
 def test_a_waiting_call_does_not_run_without_its_arguments(
     client: Client, tmp_path: Path, functions: list[str], lock: str | None
 ) -> None:

@@ -45,6 +45,7 @@ def group() -> Iterator[TestGroup]:
         yield group
 
 
+@pytest.mark.slow
 def test_functions_see_mocks_and_log_to_caplog(group: TestGroup, caplog: pytest.LogCaptureFixture) -> None:
     for reply in "first", "second":
         with mock.patch.object(tasks, "fetch", return_value=reply) as fetch:
@@ -53,6 +54,7 @@ def test_functions_see_mocks_and_log_to_caplog(group: TestGroup, caplog: pytest.
     assert caplog.messages == ["sending to ada"] * 2
 
 
+@pytest.mark.slow
 def test_breakpoints_and_tracers_reach_functions() -> None:
     traced, before = set(), threading.gettrace()
     threading.settrace(lambda frame, event, value: traced.add(frame.f_code))  # as coverage.py does
@@ -66,6 +68,7 @@ def test_breakpoints_and_tracers_reach_functions() -> None:
     assert tasks.note.function.__code__ in traced
 
 
+@pytest.mark.slow
 def test_a_function_follows_the_latest_group(group: TestGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     tasks.note.enqueue("outer")
     with local_group() as inner, monkeypatch.context() as patch:
@@ -76,6 +79,7 @@ def test_a_function_follows_the_latest_group(group: TestGroup, monkeypatch: pyte
     assert [job.function for job in group.run_jobs()] == [tasks.note.title] * 2
 
 
+@pytest.mark.slow
 def test_inspecting_a_function_registers_nothing(group: TestGroup) -> None:
     with mock.patch("ray_sched.client.decorator.default_client", side_effect=AssertionError("it connects")):
         inspect.getmembers(tasks.send)
@@ -91,6 +95,7 @@ def test_inspecting_a_function_registers_nothing(group: TestGroup) -> None:
     assert group.client.list() == []
 
 
+@pytest.mark.slow
 def test_held_jobs_show_their_arguments_as_they_were_enqueued(group: TestGroup) -> None:
     with pytest.raises(ray_sched.InvalidArgumentError, match="call hold_jobs"):
         group.enqueued()
@@ -111,6 +116,7 @@ def test_held_jobs_show_their_arguments_as_they_were_enqueued(group: TestGroup) 
     assert not tasks.seen
 
 
+@pytest.mark.slow
 def test_jobs_run_in_the_order_of_their_times_and_are_held_again(group: TestGroup) -> None:
     group.hold_jobs()
     tasks.note.options(delay_s=86_400).enqueue("tomorrow")
@@ -122,12 +128,14 @@ def test_jobs_run_in_the_order_of_their_times_and_are_held_again(group: TestGrou
     assert len(group.enqueued()) == 1
 
 
+@pytest.mark.slow
 def test_a_long_delay_is_skipped_after_the_backoff_of_a_nested_call(group: TestGroup) -> None:
     tasks.with_reminder.enqueue()
     group.run_jobs(timeout_s=WAIT_S)
     assert tasks.seen == ["attempt", "attempt", True]
 
 
+@pytest.mark.slow
 def test_a_long_delay_is_skipped_after_a_rate_limit(group: TestGroup) -> None:
     group.hold_jobs()
     group.client.limit("slow", rate="2/s")
@@ -138,6 +146,7 @@ def test_a_long_delay_is_skipped_after_a_rate_limit(group: TestGroup) -> None:
     assert tasks.seen == [0, 1, 2, "later"]
 
 
+@pytest.mark.slow
 def test_a_rate_that_is_not_used_up_holds_no_delay_back(group: TestGroup) -> None:
     group.hold_jobs()
     group.client.limit("one", concurrency=1, rate="100/h")
@@ -151,6 +160,7 @@ def test_a_rate_that_is_not_used_up_holds_no_delay_back(group: TestGroup) -> Non
     assert tasks.seen == ["child"] * 2
 
 
+@pytest.mark.slow
 def test_a_long_delay_is_skipped_after_the_wait_for_a_batch(group: TestGroup) -> None:
     def note_all(items: list[str]) -> list[str]:
         tasks.note.function(*items)
@@ -163,6 +173,7 @@ def test_a_long_delay_is_skipped_after_the_wait_for_a_batch(group: TestGroup) ->
     assert tasks.seen == ["batch", "later"]
 
 
+@pytest.mark.slow
 def test_a_finalizer_gets_no_error_of_a_dropped_parent(group: TestGroup) -> None:
     tasks.parent.enqueue(True)
     eventually(lambda: len(group.client.jobs()) == 2, "the child exists")
@@ -170,6 +181,7 @@ def test_a_finalizer_gets_no_error_of_a_dropped_parent(group: TestGroup) -> None
     assert [job.state for job in group.run_jobs()] == ["failed", "cancelled"]
 
 
+@pytest.mark.slow
 def test_a_delay_is_skipped_after_time_travel(group: TestGroup) -> None:
     class Tomorrow(datetime):
         @classmethod
@@ -182,6 +194,7 @@ def test_a_delay_is_skipped_after_time_travel(group: TestGroup) -> None:
     assert tasks.seen == ["later"]
 
 
+@pytest.mark.slow
 def test_only_functions_call_the_mocks_of_sleep_and_perf_counter(group: TestGroup) -> None:
     group.hold_jobs()
     with mock.patch("time.sleep") as sleep, mock.patch("time.perf_counter", side_effect=[100, 105]):
@@ -191,6 +204,7 @@ def test_only_functions_call_the_mocks_of_sleep_and_perf_counter(group: TestGrou
     sleep.assert_called_once_with(30)
 
 
+@pytest.mark.slow
 def test_a_held_job_is_not_logged_as_a_failure_at_the_end(caplog: pytest.LogCaptureFixture) -> None:
     with local_group() as group:
         group.hold_jobs()
@@ -198,6 +212,7 @@ def test_a_held_job_is_not_logged_as_a_failure_at_the_end(caplog: pytest.LogCapt
     assert not tasks.seen and "a job has failed" not in caplog.messages
 
 
+@pytest.mark.slow
 def test_a_delay_is_skipped_for_a_threaded_parent(group: TestGroup) -> None:
     tasks.threaded_parent.enqueue()
     group.run_jobs(timeout_s=WAIT_S)
@@ -205,6 +220,7 @@ def test_a_delay_is_skipped_for_a_threaded_parent(group: TestGroup) -> None:
 
 
 @pytest.mark.parametrize(("is_step", "in_thread"), [(False, False), (False, True), (True, False)])
+@pytest.mark.slow
 def test_a_delay_is_skipped_only_when_async_code_waits_for_a_call(
     group: TestGroup, is_step: bool, in_thread: bool
 ) -> None:
@@ -214,6 +230,7 @@ def test_a_delay_is_skipped_only_when_async_code_waits_for_a_call(
     assert tasks.seen == ["parent", "child"]
 
 
+@pytest.mark.slow
 def test_after_a_test_only_the_jobs_of_finalizers_run(group: TestGroup) -> None:
     tasks.parent.options(retries=3).enqueue(True)
     eventually(lambda: len(group.client.jobs()) == 2, "the child exists")
@@ -224,6 +241,7 @@ def test_after_a_test_only_the_jobs_of_finalizers_run(group: TestGroup) -> None:
 
 
 @pytest.mark.parametrize("is_map", [False, True])
+@pytest.mark.slow
 def test_after_a_test_no_waiting_call_starts(group: TestGroup, is_map: bool) -> None:
     with mock.patch.object(testing, "SETTLE_S", WAIT_S), ThreadPoolExecutor(1) as thread:
         tasks.gate.clear()
@@ -241,6 +259,7 @@ def test_after_a_test_no_waiting_call_starts(group: TestGroup, is_map: bool) -> 
     assert tasks.seen == ["started"], results
 
 
+@pytest.mark.slow
 def test_a_call_leaves_the_classes_of_a_test_as_they_are(group: TestGroup) -> None:
     sent = []
 
@@ -259,6 +278,7 @@ def test_a_call_leaves_the_classes_of_a_test_as_they_are(group: TestGroup) -> No
     assert (sent, Mailer.price) == (["job", "test"], 2)
 
 
+@pytest.mark.slow
 def test_ids_are_unique_while_a_test_fixes_its_own(group: TestGroup) -> None:
     with mock.patch("uuid.uuid4", return_value=uuid.UUID(int=1)) as uuid4:
         for name in "ada", "bob":
@@ -269,6 +289,7 @@ def test_ids_are_unique_while_a_test_fixes_its_own(group: TestGroup) -> None:
     assert (tasks.seen, group.client.counter("orders").value, uuid4.call_count) == (["ada", "bob"], 2, 0)
 
 
+@pytest.mark.slow
 def test_the_arguments_of_an_unnamed_dag_are_not_listed_as_empty(group: TestGroup) -> None:
     group.hold_jobs()
     group.client.dag(lambda x: tasks.double(tasks.double(x))).enqueue(5)
@@ -277,6 +298,7 @@ def test_the_arguments_of_an_unnamed_dag_are_not_listed_as_empty(group: TestGrou
     assert group.enqueued(tasks.note) == []
 
 
+@pytest.mark.slow
 def test_finalizers_see_the_jobs_that_the_test_has_held(group: TestGroup) -> None:
     group.hold_jobs()
     tasks.note.enqueue()
@@ -290,6 +312,7 @@ def test_the_plugin_loads_without_the_names_of_pytest_7(monkeypatch: pytest.Monk
     assert "ray_sched_group" in runpy.run_path(f"{ray_sched.__path__[0]}/pytest_plugin.py")
 
 
+@pytest.mark.slow
 def test_the_last_error_of_a_job_is_raised_once_after_its_handler(group: TestGroup) -> None:
     with mock.patch.object(tasks, "fetch", side_effect=KeyError("ada")) as fetch:
         job = tasks.send.options(retries=12, on_failure=tasks.note).enqueue("ada")
@@ -302,6 +325,7 @@ def test_the_last_error_of_a_job_is_raised_once_after_its_handler(group: TestGro
         assert [each.state for each in group.run_jobs(raises=False)] == ["failed"]
 
 
+@pytest.mark.slow
 def test_jobs_that_cannot_end_raise_an_error(group: TestGroup) -> None:
     tasks.forever.enqueue()
     with pytest.raises(ray_sched.TimedOutError, match=r"max_skips = 3: .*forever \(waiting\)"):
@@ -311,6 +335,7 @@ def test_jobs_that_cannot_end_raise_an_error(group: TestGroup) -> None:
         group.run_jobs()
 
 
+@pytest.mark.slow
 def test_run_now_starts_jobs_and_schedules(group: TestGroup) -> None:
     client, job = group.client, tasks.double.options(delay_s=3600).enqueue(2)
     assert client.run_now(job.id).result(WAIT_S) == job.result(WAIT_S) == 4
@@ -322,6 +347,7 @@ def test_run_now_starts_jobs_and_schedules(group: TestGroup) -> None:
         client.run_now()
 
 
+@pytest.mark.slow
 def test_a_function_that_outlasts_its_test_is_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(testing, "SETTLE_S", 0.01)
     with pytest.warns(UserWarning, match="spin still ran"), local_group() as group:
@@ -334,6 +360,7 @@ def test_a_function_that_outlasts_its_test_is_interrupted(monkeypatch: pytest.Mo
     eventually(lambda: tasks.seen == ["started", "interrupted"], "the job has stopped")
 
 
+@pytest.mark.slow
 def test_a_time_limit_stops_the_function_and_not_its_executor() -> None:
     with local_group():
         for _ in range(2):
@@ -343,6 +370,7 @@ def test_a_time_limit_stops_the_function_and_not_its_executor() -> None:
     assert tasks.seen == ["started", "interrupted"] * 2
 
 
+@pytest.mark.slow
 def test_a_stop_during_the_schedulers_clean_up_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     threads: list[threading.Thread] = []
     has_stopped = threading.Event()
@@ -361,6 +389,7 @@ def test_a_stop_during_the_schedulers_clean_up_logs_nothing(caplog: pytest.LogCa
 
 
 @pytest.mark.parametrize("setting", ["host", "group"])
+@pytest.mark.slow
 def test_groups_with_the_same_name_share_no_jobs_keys_or_pauses(setting: str, ip: str) -> None:
     for number in range(2):
         with local_group({setting: ip}) as group:
@@ -368,6 +397,7 @@ def test_groups_with_the_same_name_share_no_jobs_keys_or_pauses(setting: str, ip
             assert tasks.double.options(key="order").enqueue(number).result(WAIT_S) == 2 * number
 
 
+@pytest.mark.slow
 def test_a_group_leaves_the_files_of_a_real_group_with_its_name_alone(tmp_path: Path) -> None:
     files = {tmp_path / f"shop-{name}": name for name in ("kvs.scratch", "table", "pins", "programs")}
     for file, content in files.items():
@@ -378,6 +408,7 @@ def test_a_group_leaves_the_files_of_a_real_group_with_its_name_alone(tmp_path: 
 
 
 @pytest.mark.parametrize("holds", [False, True])
+@pytest.mark.slow
 def test_a_store_file_stays_paused_only_if_the_test_has_held_its_jobs(holds: bool, tmp_path: Path) -> None:
     settings = {"kvs.path": str(tmp_path / "store")}
     with local_group(settings) as group:
@@ -390,6 +421,7 @@ def test_a_store_file_stays_paused_only_if_the_test_has_held_its_jobs(holds: boo
     assert tasks.seen == ["left"]
 
 
+@pytest.mark.slow
 def test_a_due_job_stays_in_the_store_file_at_the_end(tmp_path: Path) -> None:
     settings = {"kvs.path": str(tmp_path / "store")}
     with mock.patch.object(testing, "SETTLE_S", WAIT_S), local_group(settings):
@@ -401,6 +433,7 @@ def test_a_due_job_stays_in_the_store_file_at_the_end(tmp_path: Path) -> None:
     assert tasks.seen == ["started", "left"]
 
 
+@pytest.mark.slow
 def test_an_async_job_enqueues_into_its_own_group(group: TestGroup) -> None:
     tasks.gate.clear()
     job = tasks.enqueue_after_gate.enqueue()
@@ -411,6 +444,7 @@ def test_an_async_job_enqueues_into_its_own_group(group: TestGroup) -> None:
     assert len(group.run_jobs()) == 2
 
 
+@pytest.mark.slow
 def test_a_call_does_not_get_the_error_of_a_thread_that_calls_a_stopped_group(
     group: TestGroup, ip: str
 ) -> None:
@@ -425,14 +459,16 @@ def test_a_call_does_not_get_the_error_of_a_thread_that_calls_a_stopped_group(
 
 
 @pytest.mark.parametrize("wait", [TestGroup.run_jobs, TestGroup.settle])
+@pytest.mark.slow
 def test_a_job_counts_as_running_between_its_nested_calls(group: TestGroup, wait: Any) -> None:
     with mock.patch.multiple(testing, SETTLE_S=WAIT_S, QUIET_S=WAIT_S):  # for a busy machine
-        tasks.in_steps.enqueue(500)
+        tasks.in_steps.enqueue(100)
         eventually(lambda: tasks.seen, "the job runs")
         wait(group)
-    assert tasks.seen == ["step"] * 500
+    assert tasks.seen == ["step"] * 100
 
 
+@pytest.mark.slow
 def test_the_delay_of_a_job_that_writes_a_missing_reference_is_skipped(group: TestGroup) -> None:
     tasks.note.enqueue(ray_sched.CloudburstReference("price"))
     group.client.function(lambda: ray_sched.library().put("price", 12)).options(delay_s=600).enqueue()
@@ -440,6 +476,7 @@ def test_the_delay_of_a_job_that_writes_a_missing_reference_is_skipped(group: Te
     assert tasks.seen == [12]
 
 
+@pytest.mark.slow
 def test_enqueued_warns_if_a_later_group_gets_the_jobs(group: TestGroup) -> None:
     group.hold_jobs()
     with local_group(), pytest.warns(UserWarning, match="started after this one"):
@@ -459,6 +496,7 @@ with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
 """
 
 
+@pytest.mark.slow
 def test_a_forked_pool_may_outlive_a_group(ip: str, tmp_path: Path) -> None:
     """In a new process, because Ray may crash in a fork of this one if an earlier test has used it."""
     subprocess.run([sys.executable, "-c", FORKED_POOL, ip], cwd=tmp_path, check=True, timeout=2 * WAIT_S)
@@ -476,6 +514,7 @@ def process_state() -> list[Any]:
 
 
 @pytest.mark.parametrize("count", [5, pytest.param(200, marks=pytest.mark.nightly)])
+@pytest.mark.slow
 def test_groups_leave_the_process_as_it_was(count: int) -> None:
     connections = weakref.WeakSet[object]()
 

@@ -51,8 +51,8 @@ def run_pytest(project: Program, *options: str, **environment: str) -> str:
         return "".join(run.communicate())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+@pytest.mark.nightly
 def test_pytest_django(project: Program, kind: str, request: pytest.FixtureRequest) -> None:
     database = {"ENGINE": "django.db.backends.sqlite3"} if kind == "sqlite" else request.getfixturevalue(kind)
     apps = ["django.contrib.auth", "django.contrib.contenttypes"]
@@ -96,6 +96,7 @@ def now() -> datetime:
 
 
 @pytest.mark.parametrize("today", ["2020-01-01", "2090-01-01"])
+@pytest.mark.slow
 def test_a_start_time_refers_to_the_frozen_clock(today: str) -> None:
     remote = ray_sched.function(now)
     with local_group() as group, freeze_time(today) as clock:
@@ -133,6 +134,7 @@ async def blocks() -> None:
 
 
 @pytest.mark.parametrize(("function", "as_dag"), [(waits, False), (waits, True), (blocks, False)])
+@pytest.mark.slow
 def test_the_task_of_an_earlier_test_ends_or_frees_the_loop(
     function: Any, as_dag: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -193,6 +193,7 @@ def test_a_large_body_gets_the_answers_of_a_small_one() -> None:
     assert read("f", body[:-1]) == read("f", body.replace(b'"a": 1', b'"a": 1, "a": 2')) == 400
 
 
+@pytest.mark.slow
 def test_json_has_limits() -> None:
     assert (
         len(read("f", json.dumps([0] * json_bodies.MAX_ARGUMENTS).encode())[0]) == json_bodies.MAX_ARGUMENTS

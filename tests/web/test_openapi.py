@@ -123,6 +123,7 @@ def assert_valid(found: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.slow
 def test_the_document_of_random_functions_is_valid(seed: int, caplog: pytest.LogCaptureFixture) -> None:
     assert_valid(document(**random_functions(seed, 15)))
     assert "left out" not in caplog.text
@@ -173,6 +174,7 @@ def test_only_the_variables_that_annotations_name_travel_with_a_function() -> No
     assert sorted(names_in(plain(function))) == ["Annotated", "Literal", "Size"]
 
 
+@pytest.mark.slow
 def test_python_programs_and_their_calls_do_not_import_pydantic(tmp_path: Any) -> None:
     program = """
 import dataclasses, datetime, pathlib, sys

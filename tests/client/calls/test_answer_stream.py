@@ -107,6 +107,7 @@ def test_a_late_first_message_of_an_earlier_stream_does_not_end_the_confirmation
     assert played.confirmed[-1] == (8, 1, 1)
 
 
+@pytest.mark.slow
 def test_calls_end_if_the_scheduler_is_gone(
     scheduler: FakeScheduler, ingress: FakeIngress, monkeypatch: pytest.MonkeyPatch
 ) -> None:

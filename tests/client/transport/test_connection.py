@@ -96,6 +96,7 @@ def test_replies_may_come_in_any_order(server: zmq.Socket[bytes], connection: Co
     assert [reply.result(WAIT_S) for reply in replies] == [[b"for one"], [b"for two"]]
 
 
+@pytest.mark.slow
 def test_replies_that_have_arrived_count_even_if_this_process_reads_them_late(
     server: zmq.Socket[bytes], connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,7 @@ def test_nothing_is_tried_until_the_scheduler_is_back(layout: Layout) -> None:
         pass
 
 
+@pytest.mark.slow
 def test_only_the_first_enqueue_waits_for_a_scheduler_that_has_stopped(kvs: KvsClient) -> None:
     kvs.put_bytes(FUNCTIONS + "mail", b"code")
     with closing(FakeScheduler(IP)) as scheduler:

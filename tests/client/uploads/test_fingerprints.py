@@ -82,6 +82,7 @@ print(hash_of(Order({"apple", "pear", "plum"}), lambda order: order.total() < li
 """
 
 
+@pytest.mark.slow
 def test_a_program_that_runs_again_has_the_same_hashes_unless_its_code_has_changed() -> None:
     changed = PROGRAM.replace("len(self.items)", "2 * len(self.items)")
     first, again, other = (

@@ -21,7 +21,7 @@ from ray_sched.journal.runtime_folder import runtime_folder
 from tests.commands import run
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
 
 KINDS = {
     "big": {"num_cpus": 2, "memory": "10MB", "max_count": 1, "runtime_env": {"env_vars": {"SIZE": "big"}}},
@@ -245,7 +245,6 @@ client.submit(save, numpy.ones(200_000), pathlib.Path("second").absolute())
 
 
 @pytest.mark.usefixtures("without_extras")
-@pytest.mark.nightly
 def test_the_group_starts_below_uv_run_and_ends_with_a_program_that_is_killed(tmp_path):
     code = "import os, ray_sched; print(ray_sched.start().group.host, flush=True); os.kill(os.getpid(), 9)"
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "program"\nversion = "1"\n')

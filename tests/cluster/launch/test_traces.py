@@ -9,7 +9,7 @@ import pytest
 
 from tests.commands import PATIENCE_S, START_TIMEOUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
 
 SITE = """
 import os

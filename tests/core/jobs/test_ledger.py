@@ -155,6 +155,7 @@ def test_after_a_loss_of_power_jobs_go_on_in_their_order(head: Head) -> None:
 
 
 @pytest.mark.parametrize("name", ["f", DIAMOND])
+@pytest.mark.slow
 def test_a_job_that_brings_the_machine_down_does_not_loop(head: Head, name: str) -> None:
     head.submit("a", name=name, retries=2)
     for _ in range(5):
@@ -208,6 +209,7 @@ def test_jobs_wait_for_executors_after_a_start(head: Head) -> None:
     assert {*head.finish_all()} == {"c", "d"}
 
 
+@pytest.mark.slow
 def test_pauses_grow_to_an_hour_and_outlive_the_machine(head: Head) -> None:
     head.submit("a", retries=30)
     delays = []

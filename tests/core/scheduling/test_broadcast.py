@@ -76,6 +76,7 @@ def lasting_trees(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "TREE_S", float("inf"))  # it is measured in real time
 
 
+@pytest.mark.slow
 def test_a_broadcast_to_100_nodes_takes_at_most_three_times_as_long_as_one_to_5() -> None:
     few, many = Broadcast(5), Broadcast(100)
     few_s, many_s = few.run(), many.run()

@@ -30,6 +30,7 @@ def end_of(attempts, phase=0):
 
 @pytest.mark.parametrize("shape", ["calls", "map"])
 @pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.slow
 def test_calls_that_return_at_once_do_not_send_the_next_ones_to_one_executor(shape, waits):
     phases = [
         Phase([Item(seconds)] * count, shape) for count, seconds in [(3, 0.2), (20, AT_ONCE_S), (60, 0.2)]
@@ -38,12 +39,14 @@ def test_calls_that_return_at_once_do_not_send_the_next_ones_to_one_executor(sha
     assert max(each.ended_s for each in generated_runs.simulated(Run(stages))[-1]) <= 3.5
 
 
+@pytest.mark.slow
 def test_a_failure_is_no_sample_of_the_run_time():
     group = FaultyGroup(Run([]))
     group.attempts_of(Stage([Phase([Item(0.2)] * 8 + [Item(AT_ONCE_S, is_invalid=True)] * 60)]))
     assert group.table.usual_us("f") == pytest.approx(200_000, rel=0.01)
 
 
+@pytest.mark.slow
 def test_a_chain_with_a_high_priority_keeps_its_executor_beside_a_backlog():
     group = WorkingGroup()
     group.define("other", 0.2)
@@ -58,6 +61,7 @@ def test_a_chain_with_a_high_priority_keeps_its_executor_beside_a_backlog():
     assert group.now - began <= 1.2 * 40 * 0.05
 
 
+@pytest.mark.slow
 def test_after_a_slow_run_a_chain_moves_to_an_executor_that_was_faster():
     warm_up = Stage([Phase([Item(0.1)] * 4)])
     chain = Phase([Item(0.1), *[Item(0.1, parents=(number,)) for number in range(19)]], "graph")
@@ -77,24 +81,28 @@ def test_invalid_inputs_beside_a_long_call_do_not_make_all_idle_executors_suspec
 
 @pytest.mark.parametrize("count", [60, 200])
 @pytest.mark.parametrize("fails_after_s", [AT_ONCE_S, 0.03])
+@pytest.mark.slow
 def test_failing_fast_earns_no_work(count, fails_after_s):
     fault = BROKEN._replace(fails_after_s=fails_after_s)
     attempts = attempts_of(Phase([Item(0.2)] * count, "map"), fault=fault)
     assert sum(each.executor == 1 for each in attempts) <= 10
 
 
+@pytest.mark.slow
 def test_invalid_inputs_do_not_excuse_the_failures_of_later_calls():
     invalid = Stage([Phase([Item(AT_ONCE_S, is_invalid=True)] * 200)])
     later = Stage([Phase([Item(0.2)] * 60, after_s=1)], BROKEN)
     assert sum(each.executor == 1 for each in generated_runs.simulated(Run([invalid, later]))[1]) <= 10
 
 
+@pytest.mark.slow
 def test_one_invalid_input_on_a_peer_does_not_excuse_a_broken_node():
     items = [Item(AT_ONCE_S, is_invalid=True)] * 4 + [Item(0.2)] * 196
     attempts = attempts_of(Phase(items), fault=BROKEN, per_node=2, faulty=[0, 1])
     assert sum(each.executor < 2 for each in attempts) <= 20
 
 
+@pytest.mark.slow
 def test_no_job_uses_up_its_retries_on_a_broken_executor():
     jobs = Phase([Item(0.5)] * 40, "jobs", options={"retries": 3})
     attempts = attempts_of(jobs, fault=BROKEN, executors=2, per_node=2)
@@ -123,8 +131,9 @@ def test_the_backoff_of_a_suspect_does_not_grow_while_it_takes_calls():
 
 
 @pytest.mark.parametrize(("executors", "per_node"), [(4, 2), (16, 8), (12, 4)])
-@pytest.mark.parametrize("seconds", [0.02, 2])
+@pytest.mark.parametrize("seconds", [0.02, pytest.param(2, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("invalid_share", [0, 0.1])
+@pytest.mark.slow
 def test_a_broken_node_takes_at_most_a_tenth_of_a_long_map(executors, per_node, seconds, invalid_share):
     rng = random.Random(executors)
     items = rng.choices([Item(AT_ONCE_S, is_invalid=True), Item(seconds)], [invalid_share, 1], k=400)
@@ -136,6 +145,7 @@ def test_a_broken_node_takes_at_most_a_tenth_of_a_long_map(executors, per_node, 
 # --- sizes ---
 
 
+@pytest.mark.slow
 def test_a_higher_priority_passes_a_reservation():
     group = WorkingGroup()
     for name, seconds in {"large": 20, "small": 0.3, "wide": 1}.items():
@@ -166,6 +176,7 @@ def test_a_time_limit_is_an_upper_bound_for_backfilling(time_limit_ms, is_backfi
     assert (new in group.started_at) == is_backfilled
 
 
+@pytest.mark.slow
 def test_a_chunk_holds_its_size_once():
     group = WorkingGroup()
     group.define("f", AT_ONCE_S)
@@ -255,6 +266,7 @@ def test_the_plain_queue_has_retries_parents_sizes_and_faults():
     assert ends_s(Phase([Item(2)] * 4), fault=Fault("failing", from_s=0.0, until_s=1.0)) == [3]
 
 
+@pytest.mark.slow
 def test_no_scheduler_can_tell_invalid_inputs_from_a_broken_executor_beside_a_long_call():
     """The two runs look the same for 10 s. One allows ten calls in that time, and the other needs all 60."""
 

@@ -64,9 +64,15 @@ class Watched(Nodes):
 
 @pytest.mark.parametrize(
     ("run_s", "most"),
-    [(0.01, 10), (0.1, 10), (1, 10), (60, 20), pytest.param(600, 20, marks=pytest.mark.nightly)],
+    [
+        (0.01, 10),
+        (0.1, 10),
+        (1, 10),
+        *[pytest.param(each, 20, marks=pytest.mark.nightly) for each in (60, 600)],
+    ],
 )
 @pytest.mark.parametrize("shape", ["map", "backlog"])
+@pytest.mark.slow
 def test_an_executor_that_fails_at_once_gets_few_items(shape, run_s, most):
     group = Watched()
     group.broken = {1}
@@ -77,6 +83,7 @@ def test_an_executor_that_fails_at_once_gets_few_items(shape, run_s, most):
 
 
 @pytest.mark.parametrize("shape", ["map", "backlog"])
+@pytest.mark.slow
 def test_the_short_time_of_failures_gives_a_broken_executor_no_capacity(shape):
     group = Watched()
     group.broken = {1}
@@ -85,6 +92,7 @@ def test_the_short_time_of_failures_gives_a_broken_executor_no_capacity(shape):
     assert group.run()[1] <= 10
 
 
+@pytest.mark.slow
 def test_a_broken_executor_gets_no_further_block_of_short_items():
     group = Watched()
     group.broken = {1}
@@ -93,6 +101,7 @@ def test_a_broken_executor_gets_no_further_block_of_short_items():
     assert group.run(0.001)[1] <= 50
 
 
+@pytest.mark.slow
 def test_a_broken_node_is_one_outlier():
     group = Watched(16, per_node=8)
     group.broken = {*range(8)}
@@ -102,6 +111,7 @@ def test_a_broken_node_is_one_outlier():
     assert group.reported == {Outlier("node", ip(0), "f", "failing")}
 
 
+@pytest.mark.slow
 def test_two_broken_executors_do_not_make_their_node_an_outlier():
     group = Watched(8)
     group.broken = {0, 1}
@@ -111,8 +121,9 @@ def test_two_broken_executors_do_not_make_their_node_an_outlier():
     assert {each.name for each in group.reported} == {"10.0.0.1:0", "10.0.0.1:1"}
 
 
-@pytest.mark.parametrize("gap_s", [0, 60])
+@pytest.mark.parametrize("gap_s", [0, pytest.param(60, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("run_s", [0.005, 0.05, 5])
+@pytest.mark.slow
 def test_an_executor_that_becomes_slow_loses_calls_that_come_one_at_a_time(run_s, gap_s):
     group = Watched()
     group.table.set_run_time("f", min(10**6, round(run_s * 1e6)))
@@ -123,6 +134,7 @@ def test_an_executor_that_becomes_slow_loses_calls_that_come_one_at_a_time(run_s
     assert group.outliers == [Outlier("executor", f"10.0.0.1:{favourite}", "f", "slow")]
 
 
+@pytest.mark.slow
 def test_a_slow_executor_still_helps_with_a_long_backlog():
     group = Watched()
     group.slow = {1}
@@ -132,6 +144,7 @@ def test_a_slow_executor_still_helps_with_a_long_backlog():
 
 @pytest.mark.parametrize("fault", ["broken", "slow"])
 @pytest.mark.parametrize("backlog", [False, True])
+@pytest.mark.slow
 def test_a_recovered_executor_gets_work_within_a_minute(fault, backlog):
     group = Watched()
     [tid] = group.one_at_a_time(3, 0.5)
@@ -162,6 +175,7 @@ def test_a_suspect_still_runs_other_functions():
 
 
 @pytest.mark.parametrize("executors", [1, 4])
+@pytest.mark.slow
 def test_a_function_that_fails_everywhere_is_not_delayed(executors):
     group = Watched(executors)
     group.broken = {*range(executors)}
@@ -171,6 +185,7 @@ def test_a_function_that_fails_everywhere_is_not_delayed(executors):
     assert group.now - began < 1 and not group.reported
 
 
+@pytest.mark.slow
 def test_bad_inputs_do_not_wait_long_for_executors_that_run_something_else():
     group = Watched()
     [free] = {*range(4)} - {*group.tids(group.submit(header("long"), *"abc"))}
@@ -193,6 +208,7 @@ INPUTS = {
 
 @pytest.mark.parametrize("per_node", [2, 4])
 @pytest.mark.parametrize("inputs", INPUTS)
+@pytest.mark.slow
 def test_bad_inputs_and_uneven_run_times_make_no_outlier_and_cost_little(inputs, per_node):
     group, rng = Watched(per_node=per_node), random.Random(per_node)
     times_s = [INPUTS[inputs](rng, number) for number in range(900)]
@@ -207,6 +223,7 @@ def test_bad_inputs_and_uneven_run_times_make_no_outlier_and_cost_little(inputs,
     assert group.now - began <= 1.05 * group.busy_s["f"] / 4 + max(filter(None, times_s))
 
 
+@pytest.mark.slow
 def test_status_metrics_and_one_line_of_the_log_name_an_outlier(caplog):
     group = Watched()
     group.broken = {1}
@@ -280,6 +297,7 @@ class Models(Watched):
         return 0.01 + 0.2 * (self.loads - before)
 
 
+@pytest.mark.slow
 def test_a_retry_after_a_passing_failure_keeps_its_model():
     group, rng = Models(retries=5), random.Random(1)
     group.work(100, group.run_s, lambda tid: rng.random() < 0.1)
@@ -293,6 +311,7 @@ def test_the_last_attempt_leaves_its_model():
     assert group.tids(group.later(2)) not in ([], [group.tid(first)])
 
 
+@pytest.mark.slow
 def test_the_models_of_a_broken_executor_move_and_the_others_stay():
     group = Models()
     group.work(1.5, group.run_s)
@@ -303,6 +322,7 @@ def test_the_models_of_a_broken_executor_move_and_the_others_stay():
 
 
 @pytest.mark.parametrize("values", [1, 4])
+@pytest.mark.slow
 def test_slow_first_calls_are_no_proof_of_a_slow_warm_up(values):
     group = Watched()
     for value in range(values):

@@ -11,7 +11,6 @@ SMALL_SHARE = 1 / 8
 """A smaller share is measured for longer, because a single turn of calls can be half of it in `SECONDS`."""
 NOISE = 0.02
 """The part of the executors' time by which two runs may differ, because calls are not preempted."""
-SEEDS_IN_CI = 2, 7, 16, 27
 
 
 def check(plans):
@@ -25,20 +24,17 @@ def check(plans):
     assert raised[first.name] >= shares[first.name] - NOISE, (plans, shares, raised)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS_IN_CI)
+def seeds(count, in_ci):
+    marks = {seed: pytest.mark.slow if seed == in_ci else pytest.mark.nightly for seed in range(count)}
+    return [pytest.param(seed, marks=mark) for seed, mark in marks.items()]
+
+
+@pytest.mark.parametrize("seed", seeds(300, in_ci=7))
 def test_each_program_gets_its_share_and_no_less_with_a_higher_priority(seed):
     check(draw(seed))
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(300))
-def test_many_mixes(seed):
-    check(draw(seed))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 4, 27])
+@pytest.mark.parametrize("seed", seeds(40, in_ci=4))
 def test_calls_with_sizes_get_their_share_and_overcommit_no_node(seed):
     check(with_sizes(draw(seed)))
 
@@ -53,9 +49,3 @@ def test_short_calls_in_the_gaps_of_a_large_call_starve_no_lower_priority():
     ]
     shares, due = shares_of(plans, 480.0), due_shares(plans)
     assert all(shares[name] >= 0.8 * due[name] for name in due), shares
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(40))
-def test_many_mixes_with_sizes(seed):
-    check(with_sizes(draw(seed)))

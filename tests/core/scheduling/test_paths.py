@@ -97,6 +97,7 @@ def test_a_graph_does_not_delay_other_functions_or_programs(program):
 
 
 @pytest.mark.heavy
+@pytest.mark.slow
 def test_the_work_for_a_call_does_not_grow_with_its_graph():
     def steps_for_each(length):
         group = WorkingGroup(["cpu"] * 2)

@@ -216,6 +216,7 @@ class Models(Nodes):
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.heavy
+@pytest.mark.slow
 def test_few_calls_of_a_shuffled_backlog_load_a_model(seed):
     group = Models()
     for number, model in enumerate(random.Random(seed).sample([*range(24)] * 40, 960)):
@@ -224,6 +225,7 @@ def test_few_calls_of_a_shuffled_backlog_load_a_model(seed):
     assert len(group.answers) == 960 and group.loads <= 0.04 * 960
 
 
+@pytest.mark.slow
 def test_executors_that_join_take_over_models_from_overflowing_caches():
     group = Models(2)
     for number, model in enumerate(random.Random(0).sample([*range(24)] * 40, 960)):
@@ -243,6 +245,7 @@ def test_calls_that_come_one_by_one_spread_their_models():
     assert group.loads == 24
 
 
+@pytest.mark.slow
 def test_all_executors_work_for_one_affinity_value():
     group = Models()
     for number in range(960):
@@ -311,6 +314,7 @@ class CloudburstNodes(Group):
 
 
 @pytest.mark.parametrize("order", [sorted, lambda nodes: random.Random(1).sample(nodes, len(nodes))])
+@pytest.mark.slow
 def test_a_burst_of_one_shot_calls_runs_at_its_data_on_cloudburst_executors(order):
     group = CloudburstNodes()
     for number, node in enumerate(order([*range(4)] * 80)):

@@ -25,6 +25,7 @@ def share_of(group, function, seconds, run_s):
 @pytest.mark.parametrize("slow", ["function", "chain", "batches"])
 @pytest.mark.parametrize("is_known", [True, False])
 @pytest.mark.heavy
+@pytest.mark.slow
 def test_short_calls_get_half_of_the_time_beside_long_ones(clients, slow, is_known):
     group = Nodes(2)
     if is_known:
@@ -36,6 +37,7 @@ def test_short_calls_get_half_of_the_time_beside_long_ones(clients, slow, is_kno
     assert 0.42 < share_of(group, "quick", 25, {"a": 1.0, "quick": 0.05}) < 0.58
 
 
+@pytest.mark.slow
 def test_calls_that_take_much_longer_than_expected_are_charged_in_full():
     group = Nodes(4)
     backlog(group, "slow", 100, "a")

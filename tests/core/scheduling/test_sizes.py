@@ -180,6 +180,7 @@ def test_status_shows_what_a_node_has_given_out():
 @pytest.mark.parametrize("program", ["p", "q"])
 @pytest.mark.parametrize("size", [{"num_cpus": 4}, {"memory": 16 * GB}])
 @pytest.mark.parametrize("small", ["calls", "map", "threads", "nested"])
+@pytest.mark.slow
 def test_a_call_for_the_whole_node_starts_beside_a_backlog(program, size, small):
     group, rng = WorkingGroup(), random.Random(0)
     group.define("small", lambda run: rng.uniform(0.25, 0.35), at_once=4 * (small == "threads"))
@@ -262,6 +263,7 @@ def test_a_reservation_leaves_a_node_whose_call_does_not_end():
 
 
 @pytest.mark.parametrize("size", [{"num_cpus": 2}, {"num_cpus": 4}, {"memory": 8 * GB}])
+@pytest.mark.slow
 def test_a_program_is_charged_for_what_its_calls_hold(size):
     group = WorkingGroup()
     group.define("f", 0.5)
@@ -273,6 +275,7 @@ def test_a_program_is_charged_for_what_its_calls_hold(size):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_mixed_sizes_end_soon_after_the_lower_bound(seed):
     group, rng = WorkingGroup(("cpu",) * 8, per_node=4), random.Random(seed)
     times_s, work_s = {}, 0.0
@@ -292,6 +295,7 @@ def test_mixed_sizes_end_soon_after_the_lower_bound(seed):
 @pytest.mark.parametrize("outer", [{}, {"num_cpus": 2}, {"num_cpus": 4}, {"memory": 10 * GB}])
 @pytest.mark.parametrize("inner", [{}, {"num_cpus": 3}, {"num_cpus": 4}, {"memory": 10 * GB}])
 @pytest.mark.parametrize("executors", [4, 8])
+@pytest.mark.slow
 def test_nested_calls_do_not_deadlock(outer, inner, executors):
     group = WorkingGroup(("cpu",) * executors, per_node=4)
     group.define("leaf", 0.2)
@@ -405,6 +409,7 @@ def growing(executors):
     return group
 
 
+@pytest.mark.slow
 def test_a_group_that_can_grow_does_so_until_one_node_is_large_enough():
     group = growing(None)
     group.call("f", "1", num_cpus=4)
@@ -420,6 +425,7 @@ def test_a_group_that_can_grow_does_so_until_one_node_is_large_enough():
     assert group.dispatcher.needed({}, group.now) == {"cpu": 4}
 
 
+@pytest.mark.slow
 def test_a_group_does_not_grow_without_end_for_a_call():
     group = growing(None)
     group.call("f", "1", num_cpus=3)

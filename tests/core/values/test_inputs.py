@@ -167,6 +167,7 @@ def test_held_calls_end_when_the_group_stops() -> None:
 # --- sizes and limits ---
 
 
+@pytest.mark.slow
 def test_an_error_goes_through_a_long_chain_without_recursion() -> None:
     group, names = Pipelines(), [*map(str, range(5 * sys.getrecursionlimit()))]
     [first] = group.needs("0")
@@ -178,6 +179,7 @@ def test_an_error_goes_through_a_long_chain_without_recursion() -> None:
     assert group.owner.table.latest_ended[-1].latest.state.error == "its input 0 has failed: it broke"
 
 
+@pytest.mark.slow
 def test_the_work_for_a_call_is_linear_in_its_inputs() -> None:
     @without_collector()
     def function_calls(count: int) -> int:
@@ -333,6 +335,7 @@ def test_the_inputs_of_a_lost_result_are_made_again_too(restart: str) -> None:
     assert ids([a, b, *group.finish_large(b)]) == ["a", "b", "c"]
 
 
+@pytest.mark.slow
 def test_a_long_chain_is_made_again_and_freed_without_recursion(request: pytest.FixtureRequest) -> None:
     request.addfinalizer(partial(sys.setrecursionlimit, sys.getrecursionlimit()))
     sys.setrecursionlimit(250)  # each step checks all calls, so the time is quadratic in the length

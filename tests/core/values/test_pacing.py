@@ -163,6 +163,7 @@ def steps_on_another_kind(group: Graphs, parts: int) -> None:
         writes_with_a_lock, writes_with_a_limit, steps_on_another_kind,
     ],
 )  # fmt: skip
+@pytest.mark.slow
 def test_a_slow_step_holds_at_most_a_quarter_of_the_parts_and_takes_no_longer(
     graph: Callable[[Graphs, int], None],
 ) -> None:
@@ -182,6 +183,7 @@ def test_a_slow_step_holds_at_most_a_quarter_of_the_parts_and_takes_no_longer(
 @pytest.mark.parametrize("functions", [["load"], ["load", "clean"]], ids=" ".join)
 @pytest.mark.parametrize("options", [{}, {"limit": "disk"}], ids=str)
 @pytest.mark.heavy
+@pytest.mark.slow
 def test_a_fold_holds_few_parts_while_its_program_still_makes_the_calls(
     executors: int, gap_s: float, functions: list[str], options: dict[str, Any]
 ) -> None:
@@ -298,6 +300,7 @@ def test_results_that_no_running_call_leads_to_hold_nothing_back(graph: Callable
     assert not group.held and {f"load {index}" for index in range(PARTS)} <= {*ids(group.runs)}
 
 
+@pytest.mark.slow
 def test_folds_that_end_in_one_sum_run_side_by_side() -> None:
     group = Graphs(4)
     group.needs("sum", *[group.fold(group.loads(name), name) for name in "abc"])
@@ -342,6 +345,7 @@ def test_producers_go_on_while_the_reader_waits_for_nested_calls() -> None:
     assert not group.held
 
 
+@pytest.mark.slow
 def test_a_reader_that_waits_unseen_for_a_producer_gets_it_in_the_end() -> None:
     group = stuck_fold()
     for left in reversed(range(len(group.held))):
@@ -350,6 +354,7 @@ def test_a_reader_that_waits_unseen_for_a_producer_gets_it_in_the_end() -> None:
         assert len(group.held) == left
 
 
+@pytest.mark.slow
 def test_steps_that_are_always_slow_do_not_let_more_and_more_producers_start() -> None:
     group = stuck_fold()
     group.stuck |= {f"step {index}" for index in range(20)}
@@ -419,6 +424,7 @@ def test_why_names_the_unread_results_and_their_reader() -> None:
 
 
 @pytest.mark.heavy
+@pytest.mark.slow
 def test_random_graphs_end_without_any_time_out() -> None:
     with_held = 0
     for seed in range(10):

@@ -65,6 +65,7 @@ def test_many_functions_that_are_in_use_stay_loaded() -> None:
     assert not reads
 
 
+@pytest.mark.slow
 def test_functions_that_are_called_once_do_not_pile_up() -> None:
     functions = Functions(lambda key: LWW(1, loaded_body(0)), None)
     for number in range(500):

@@ -128,6 +128,7 @@ def test_containers_that_are_only_read_are_neither_copied_nor_checked(
         lambda self: self.seen[0].clear(),
     ],
 )
+@pytest.mark.slow
 def test_a_call_does_not_see_what_another_has_changed(change: Any, checks: list[Any]) -> None:
     class Changing(Child):
         def run(self) -> Any:

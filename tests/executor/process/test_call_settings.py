@@ -28,6 +28,6 @@ def test_libraries_follow_the_program_and_the_size_in_each_thread(tmp_path: Path
     run(tmp_path, "cores_in_threads.py")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_random_sequences_of_calls_in_one_executor(tmp_path: Path) -> None:
     run(tmp_path, "call_sequences.py", str(SEQUENCES))

@@ -10,7 +10,7 @@ import pytest
 from tests.commands import PATIENCE_S, START_TIMEOUT
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_idle_executor_keeps_no_memory_of_a_functions_own_threads(tmp_path: Path) -> None:
     """This needs a new executor, because each heap keeps twice the largest block that was ever freed."""
     command = [sys.executable, str(Path(__file__).with_name("scripts") / "freed_memory.py")]

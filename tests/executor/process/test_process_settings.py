@@ -26,6 +26,7 @@ def test_each_program_has_its_own_settings(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("case", ["workers_of_joblib", "fork_server"])
+@pytest.mark.slow
 def test_reused_processes_serve_only_their_program_and_end_with_its_pools(tmp_path: Path, case: str) -> None:
     run(tmp_path, case)
 

@@ -103,6 +103,7 @@ def memcached(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
             server.kill()
 
 
+@pytest.mark.slow
 def test_calls_have_their_own_django_cache_and_the_settings_of_setup(memcached: Path) -> None:
     """`make test-lowest` runs this with the oldest asgiref, whose `Local` works differently."""
     command = [sys.executable, "-c", f"import django_state; django_state.main({str(memcached)!r})"]

@@ -87,6 +87,7 @@ def without_collections() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.slow
 def test_a_failed_call_keeps_no_local_variables(way: str) -> None:
     with local_group({"executor.count": 1}) as group:
         with pytest.raises((ValueError, ray_sched.errors.TimeLimitError)):

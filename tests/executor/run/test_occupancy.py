@@ -23,6 +23,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from tests.executor.bench import Bench, failure
 from tests.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 LIMITED = pb.CallOptions(time_limit_ms=600_000)
 EXECUTOR = """
 import pickle, sys, threading

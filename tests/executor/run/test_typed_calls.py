@@ -283,6 +283,7 @@ def test_a_fault_of_the_caller_gets_no_further_attempt(http: Http) -> None:
     assert kinds == [pb.Outcome.FAILED, pb.Outcome.MAY_RETRY, pb.Outcome.FAILED]
 
 
+@pytest.mark.slow
 def test_the_time_limit_does_not_count_the_making_of_types(bench: Bench) -> None:
     class Slow:
         @classmethod

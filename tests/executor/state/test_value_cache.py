@@ -104,6 +104,7 @@ def test_a_hit_on_another_node_does_not_transfer_the_value(kvs: KvsClient, parts
 
 
 @pytest.mark.parametrize("changes", [IP, ELSEWHERE], ids=["here", "elsewhere"])
+@pytest.mark.slow
 def test_executors_that_need_a_value_at_once_fetch_one_copy(
     kvs: KvsClient, parts_sent: list[int], changes: str
 ) -> None:

@@ -40,7 +40,7 @@ def browser() -> Iterator[Browser]:
         end("there is no browser: apt-get install chromium")
     expect.set_options(timeout=1000 * WAIT_S)
     with sync_playwright() as playwright:
-        options = ["--disable-gpu", "--renderer-process-limit=1"]  # one test has twenty tabs
+        options = ["--disable-gpu", "--renderer-process-limit=1"]  # one test has many tabs
         browser = playwright.chromium.launch(executable_path=found, args=options)
         yield browser
         browser.close()

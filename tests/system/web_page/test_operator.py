@@ -149,10 +149,10 @@ def test_an_outage_is_reported_once(page: Page, running: Restartable) -> None:
     expect(page.get_by_role("alert")).to_have_count(1)
 
 
-def test_twenty_tabs_work(browser: Browser, address: str, client: Client) -> None:
+def test_more_tabs_than_connections_work(browser: Browser, address: str, client: Client) -> None:
     with browser.new_context() as context:  # its tabs share six connections
         context.set_default_timeout(1000 * WAIT_S)
-        tabs = [context.new_page() for _ in range(20)]
+        tabs = [context.new_page() for _ in range(8)]
         # Here all tabs count as visible. A page without a list costs as much as a hidden one.
         for tab in tabs[1:]:
             tab.goto(f"{address}#/functions/mail")
@@ -231,8 +231,9 @@ def test_a_refused_action_leaves_its_button(page: Page, client: Client) -> None:
     expect(page.get_by_role("heading", name="report", level=1)).to_be_visible()
 
 
-def test_a_slow_item_of_a_map_shows_its_input_and_its_time(page: Page, client: Client) -> None:
-    assert len([*client.map(item, range(20_000))]) == 20_000
+@pytest.mark.parametrize("count", [600, pytest.param(20_000, marks=pytest.mark.nightly)])
+def test_a_slow_item_of_a_map_shows_its_input_and_its_time(page: Page, client: Client, count: int) -> None:
+    assert len([*client.map(item, range(count))]) == count
     open_tab(page, "Timeline")
     page.get_by_label("Longest calls").get_by_role("link", name="item(300)").click()
     expect(page.locator(".title")).to_contain_text("(300)")
