@@ -99,6 +99,8 @@ class Guard:
         """By file: how much each executor of this control group used at the last check."""
         self._kernel_kills = _kernel_kills(root)
         self._awaits_end_until = 0.0
+        self._kernel_frees_until = 0.0
+        """Until then, the memory of a process that the kernel has killed may still count as used."""
 
     def run(self) -> None:
         """Work until there are no executors in this control group."""
@@ -140,6 +142,7 @@ class Guard:
         kills = _kernel_kills(self._root)
         if kills > self._kernel_kills:
             self._awaits_end_until = time.monotonic() + DYING_S
+            self._kernel_frees_until = self._awaits_end_until
         if ended and time.monotonic() < self._awaits_end_until:
             self._awaits_end_until = 0.0
             for path in ended:
@@ -156,7 +159,8 @@ class Guard:
     def _end_largest(self, executors: dict[str, int], free_memory: FreeMemory) -> bool:
         """Kill the largest executor that counts against the limit, with its child processes.
 
-        Returns False if other processes use the memory, or if that executor has another guard.
+        Returns False if other processes use the memory, if that executor has another guard, or if the kernel
+        has just killed a process.
         """
         sizes: dict[int, int] = {}
         children: dict[int, list[int]] = {}
@@ -169,6 +173,9 @@ class Guard:
         used = {path: sum(sizes.pop(pid, 0) for pid in family) for path, family in families.items()}
         largest = max(used, key=used.__getitem__)
         if largest not in self._used or used[largest] < max(SMALL_BYTES, max(sizes.values(), default=0) // 2):
+            return False
+        # The kernel's victim has no size while it dies, so the largest executor would be an innocent one.
+        if _kernel_kills(self._root) > self._kernel_kills or time.monotonic() < self._kernel_frees_until:
             return False
         _note(largest, used[largest], free_memory.total)
         del self._used[largest]

@@ -213,6 +213,25 @@ def test_a_dying_executor_keeps_its_guard_and_its_size(
     assert (tmp_path / "a.memory").read_text().endswith("its executor used 1.0 GB of 2.1 GB")
 
 
+def test_no_executor_is_killed_while_the_kernel_frees_its_own_victim(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen = {"kills": 0, "now": 0.0}
+    monkeypatch.setattr(memory_guard, "_kernel_kills", lambda root: seen["kills"])
+    monkeypatch.setattr(memory_guard, "time", SimpleNamespace(sleep=float, monotonic=lambda: seen["now"]))
+    with subprocess.Popen(["cat"], stdin=PIPE) as innocent:
+        monkeypatch.setattr(memory_guard, "_size", lambda pid: GIB if pid == innocent.pid else 0)
+        play(tmp_path, {"a.memory": f"{innocent.pid} {memory_guard._start_of(innocent.pid)}\n"})
+        guard, full = Guard(str(tmp_path)), FreeMemory(-1, 2 * GIB)
+        executors = guard._executors()
+        seen["kills"] += 1
+        assert not guard._end_largest(executors, full)
+        assert not guard._end_largest(guard._executors(), full)
+        seen["now"] += memory_guard.DYING_S
+        assert guard._end_largest(guard._executors(), full)
+    assert innocent.returncode == -9
+
+
 @pytest.fixture
 def limited() -> Iterator[list[str]]:
     with memory_limit(SIZE) as command:
