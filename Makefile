@@ -125,8 +125,8 @@ test-local: $(LOWEST_VENV)/.installed $(VENV)/.installed-dev
 	$(LOWEST_PYTEST) -q $(PLUGINS) $(LOCAL_TESTS)
 	LOCAL_GROUP=1 $(BIN)/python -m pytest -q $(PLUGINS) -m "$(or $(MARKS),$(FAST))" $(IN_BOTH_MODES)
 
-test-stores: $(LOWEST_VENV)/.installed
-	$(LOWEST_PYTEST) -q $(PLUGINS) tests/released/test_stores.py $(ARGS)
+test-stores: $(LOWEST_VENV)/.installed $(FOR_STORES)/.installed
+	PYTHONPATH=$(abspath $(FOR_STORES)) $(LOWEST_PYTEST) -q $(PLUGINS) tests/released/test_stores.py $(ARGS)
 
 test-metrics: $(METRICS_VENV)/.installed
 	$(METRICS_VENV)/bin/python -m pytest -q $(PLUGINS) $(METRICS_TESTS)

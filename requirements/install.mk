@@ -31,6 +31,9 @@ NOT_COMPILED := site-packages/ray/(air|data|llm|rllib|serve|train|tune)/
 # tests/released/stores.
 LOWEST_PYTHON := 3.11
 LOWEST_VENV := .venv-lowest
+# The stores have pickles of these libraries, which their lowest versions cannot load. Arrow has to match NumPy.
+STORE_LIBRARIES := numpy pyarrow pydantic pydantic-core
+FOR_STORES := build/store-libraries
 
 METRICS_VENV := .venv-metrics
 
@@ -69,9 +72,10 @@ $(addsuffix /bin/python,$(LOWEST_VENV) $(LATEST_VENV)): %/bin/python:
 		$$python -m venv --clear --without-pip $* && \
 		$$python -m pip --python $@ install --quiet pip; }
 
-# $(call install-early,PACKAGE) installs one package of requirements/dev.txt.
-install-early = sed -n '/^$(1)==/,/[^\]$$/p' requirements/dev.txt | \
-	$(BIN)/python -m pip install --quiet --require-hashes --requirement /dev/stdin
+# $(call locked,PACKAGE) prints the lines of one package in requirements/dev.txt.
+locked = sed -n '/^$(1)==/,/[^\]$$/p' requirements/dev.txt
+# $(call install-early,PACKAGE) installs that package.
+install-early = $(call locked,$(1)) | $(BIN)/python -m pip install --quiet --require-hashes --requirement /dev/stdin
 
 # pip is upgraded first, because parallel steps use it while the other packages are installed.
 $(BIN)/uv: | $(BIN)/python
@@ -105,6 +109,11 @@ $(LATEST_VENV)/bin/python: PYTHON = $(shell .ci/find-python $(LATEST_PYTHON) $(U
 $(LOWEST_VENV)/.installed: requirements/lowest.txt pyproject.toml | $(LOWEST_VENV)/bin/python $(VENV)/.installed
 	$(call install,$(LOWEST_VENV),lowest)
 	$(call install-project,$(LOWEST_VENV))
+	@touch $@
+
+$(FOR_STORES)/.installed: requirements/dev.txt | $(LOWEST_VENV)/.installed
+	rm -rf $(@D) && mkdir -p $(@D) && { $(foreach each,$(STORE_LIBRARIES),$(call locked,$(each));) } >$(@D).txt
+	$(call pip,$(LOWEST_VENV),install --quiet --no-deps --require-hashes --requirement $(@D).txt --target $(@D))
 	@touch $@
 
 # From a copy, because setuptools would add the files that an earlier build has left.
