@@ -30,8 +30,10 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.codec import WANTS_REASON, WORKING, Reply
+from ray_sched.wire.membership import Membership
 from ray_sched.wire.message_types import APPS, CATCH_UP, LOOKUP, SUBMIT
 from ray_sched.wire.sockets import HIGH_WATER_MARK
+from ray_sched.wire.versions import UNNUMBERED_GREETING
 from tests.addresses import new_address
 from tests.ingress.running_loop import CONFIG, HOST, WAIT_MS, Setting, running
 from tests.waiting import WAIT_S
@@ -234,6 +236,15 @@ def test_a_request_of_another_protocol_is_refused(ingress: Setting, message_type
     reply, reason = ingress.request(ports.FUNCTION_CALL, b"", message_type)
     assert not cb.GenericResponse.FromString(reply).success and error in reason.decode()
     assert f"the group runs ray_sched {ray_sched.__version__}" in reason.decode()
+
+
+def test_a_client_without_a_protocol_number_gets_the_reason_and_no_primary_to_wait_for(
+    ingress: Setting,
+) -> None:
+    store_address, about = ingress.request(ports.CONNECT, UNNUMBERED_GREETING)
+    assert b"upgrade the client" in store_address
+    member = Membership.parse(about.decode())
+    assert (member.address, member.primary) == (HOST, "")
 
 
 @pytest.mark.parametrize("fields", [{"unnumbered_session": 1}, {"session": 1, "protocol": 99}])

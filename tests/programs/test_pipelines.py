@@ -233,7 +233,6 @@ step.options(detached={outer})(step.options(detached={inner})(0, os.getcwd()), o
     eventually(lambda: not results_here(), "the result is freed")
 
 
-@pytest.mark.nightly
 def test_the_functions_of_a_chain_agree_about_the_scripts_classes(program):
     program.write({"main.py": (SCRIPTS / "chains.py").read_text()})
     assert program.run() == "all\n"

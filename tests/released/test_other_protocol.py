@@ -11,12 +11,13 @@ import ray_sched
 from tests.addresses import module_addresses
 from tests.apps.shop import running_group
 from tests.commands import run
-from tests.released.__main__ import RELEASES, ROOT
+from tests.released.__main__ import ROOT
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 HOST, OLD_HOST = module_addresses(__name__, 2)
+OLD_COMMIT = "f56f9b50"
 ADVICE = f"the group runs ray_sched {ray_sched.__version__} (protocol 2), but the client runs ray_sched 0.7.0"
 
 
@@ -24,7 +25,7 @@ ADVICE = f"the group runs ray_sched {ray_sched.__version__} (protocol 2), but th
 def old(tmp_path_factory):
     """Starts a group. Returns a function that runs Python with the package of 0.7.0."""
     folder = tmp_path_factory.mktemp("old")
-    command = ["git", "archive", RELEASES["0.7.0"]["commit"], "ray_sched"]
+    command = ["git", "archive", OLD_COMMIT, "ray_sched"]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip("git does not have the release")

@@ -109,7 +109,6 @@ def test_a_test_of_a_program_passes(client: Client) -> None:
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if EXAMPLE.search(page.read_text())], ids=lambda page: page.stem
 )
-@pytest.mark.nightly
 def test_the_examples_of_a_page_run_in_their_order(names: dict[str, Any], group: Group, page: Path) -> None:
     for language, code in EXAMPLE.findall(page.read_text().replace("HEAD", group.name)):
         if language == "python":
