@@ -5,10 +5,11 @@
 #   make test-quick      run the tests that need no process, without the long searches
 #   make test            run test-local, and the tests that are marked neither `slow` nor `nightly`
 #                        (MARKS=slow runs the tests with that mark instead; ARGS="tests/core -k name" goes to pytest)
+#   make test-threads    run the main black-box tests on a local group, whose actors are threads
 #   make nightly         run all that .ci/run leaves out
 #
 # Tests with Python 3.11 and the lowest dependencies:
-#   make test-local      run the tests of Ray's own local mode, and the black-box tests on a local group
+#   make test-local      run the tests of Ray's own local mode
 #   make test-stores     run the functions and jobs in the stores of all releases
 #   make test-lowest     run the version-sensitive tests (QUICK=1: only those that `make test` runs, too)
 #
@@ -39,8 +40,8 @@
 include requirements/install.mk
 
 .DEFAULT_GOAL := check
-.PHONY: install demo check test test-quick nightly test-local test-metrics test-deploy test-cluster test-lowest test-latest \
-	test-stores test-released faults fuzz bench bench-released docs build lock proto reference page prepare clean
+.PHONY: install demo check test test-quick nightly test-local test-threads test-metrics test-deploy test-cluster test-lowest \
+	test-latest test-stores test-released faults fuzz bench bench-released docs build lock proto reference page prepare clean
 
 install: $(VENV)/.installed
 	@echo "To use it, run: source $(abspath $(BIN))/activate"
@@ -121,9 +122,11 @@ IN_BOTH_MODES := $(addprefix tests/system/test_,$(addsuffix .py,api work generat
 # Ray 2.53 leaves files open.
 LOWEST_PYTEST := $(LOWEST_VENV)/bin/python -m pytest -W ignore::ResourceWarning
 
-test-local: $(LOWEST_VENV)/.installed $(VENV)/.installed-dev
+test-local: $(LOWEST_VENV)/.installed
 	$(LOWEST_PYTEST) -q $(PLUGINS) $(LOCAL_TESTS)
-	LOCAL_GROUP=1 $(BIN)/python -m pytest -q $(PLUGINS) -m "$(or $(MARKS),$(FAST))" $(IN_BOTH_MODES)
+
+test-threads: $(VENV)/.installed-dev
+	LOCAL_GROUP=1 $(BIN)/python -m pytest -q $(PLUGINS) -m "not nightly" $(IN_BOTH_MODES)
 
 test-stores: $(LOWEST_VENV)/.installed $(FOR_STORES)/.installed
 	PYTHONPATH=$(abspath $(FOR_STORES)) $(LOWEST_PYTEST) -q $(PLUGINS) tests/released/test_stores.py $(ARGS)

@@ -29,7 +29,7 @@ jobs:
           - { target: check demo test }
           - { target: 'test MARKS="slow and not nightly"', as_root: true }
           - { target: test-cluster QUICK=1, as_root: true }
-          - { target: test-stores test-lowest QUICK=1 }
+          - { target: test-stores test-lowest test-threads QUICK=1 }
           - { target: test-latest QUICK=1 LATEST_PYTHON=3.13 }
     steps:
       - uses: actions/checkout@v6

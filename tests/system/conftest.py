@@ -32,7 +32,7 @@ CONFIG = Config(host=GROUP_IP, start_timeout_s=240.0).replace(
 HOST = os.environ.get("ONE_PORT", CONFIG.host)
 """What clients connect to. `test_one_port.py` runs tests where only one port can be reached."""
 IS_LOCAL = bool(os.environ.get("LOCAL_GROUP"))
-"""`make test-local` runs the tests of calls, DAGs and jobs on a local group, too."""
+"""`make test-threads` runs the tests of calls, DAGs and jobs on a local group, too."""
 NEED_PROCESSES = {
     "test_as_many_calls_as_executors_run_side_by_side": "it counts process ids",
     "test_a_time_limit_stops_even_a_function_that_catches_everything": "its thread keeps an executor",
