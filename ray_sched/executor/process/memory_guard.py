@@ -156,6 +156,14 @@ class Guard:
         }
         return living
 
+    def _kernel_has_just_killed(self) -> bool:
+        """Return whether a process that the kernel has killed may still hold its memory.
+
+        That process has no size while it dies, so the largest executor would be an innocent one.
+        """
+        is_new = _kernel_kills(self._root) > self._kernel_kills
+        return is_new or time.monotonic() < self._kernel_frees_until
+
     def _end_largest(self, executors: dict[str, int], free_memory: FreeMemory) -> bool:
         """Kill the largest executor that counts against the limit, with its child processes.
 
@@ -174,8 +182,7 @@ class Guard:
         largest = max(used, key=used.__getitem__)
         if largest not in self._used or used[largest] < max(SMALL_BYTES, max(sizes.values(), default=0) // 2):
             return False
-        # The kernel's victim has no size while it dies, so the largest executor would be an innocent one.
-        if _kernel_kills(self._root) > self._kernel_kills or time.monotonic() < self._kernel_frees_until:
+        if self._kernel_has_just_killed():
             return False
         _note(largest, used[largest], free_memory.total)
         del self._used[largest]
