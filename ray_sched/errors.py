@@ -190,6 +190,15 @@ class KvsError(RaySchedError):
     """The key-value store rejected a request."""
 
 
+class StoreFullError(KvsError):
+    """The write would exceed `kvs.max_bytes`."""
+
+
+def may_pass(error: BaseException | None) -> bool:
+    """Return whether a write to the store may succeed later: the store is silent, closed or full."""
+    return isinstance(error, TimedOutError) or type(error) in (KvsError, StoreFullError)
+
+
 class KeyMissingError(KvsError, LookupError):
     """The store key does not exist."""
 

@@ -196,6 +196,10 @@ class IngressActor:
         """Return what is known about a call, a store key, a function, a DAG, an executor or a request."""
         return self._report(lambda now: self._loop.calls.why(name, now))
 
+    def jobs_copying(self) -> int:
+        """See `CallHandler.jobs_copying`."""
+        return self._in_loop(self._loop.calls.jobs_copying)
+
     def drain_within(self, left_s: float) -> int | None:
         """Begin or continue the drain: see `CallHandler.drain`."""
         return self._in_loop(lambda now: self._loop.drain(now, left_s))

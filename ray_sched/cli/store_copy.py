@@ -14,15 +14,16 @@ from ray_sched.client.session import Session
 from ray_sched.client.state import State, is_counter
 from ray_sched.config import Config
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, is_private, private_functions_of
+from ray_sched.core.values.needs import needs_in
 from ray_sched.errors import BadMessageError, LatticeMismatchError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.kvs.objects import payload_of
+from ray_sched.runtime.needs import Hold
 from ray_sched.scheduler.catalog_store import CatalogStore
 from ray_sched.scheduler.catalog_versions import DAG, CatalogVersions
 from ray_sched.signatures.signature import SIGNATURES
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import parse
 from ray_sched.wire.internal_pb2 import DagRecord, FunctionRecord
 
 
@@ -103,10 +104,11 @@ def copy_catalog(source: KvsClient, target: Session) -> Copied:
         dags = store.load_dags(sorted(name for kind, name in items if kind == DAG and not is_private(name)))
 
     records, dag_records = store.function_records(public), store.dag_records([*dags])
+    holds: list[Hold | None] = []  # until the DAGs hold their functions
     functions = {
         name
         for name in [*public, *private_functions_of(dags.values())]
-        if _copy_function(source, target, name, records.get(name, FunctionRecord()))
+        if _copy_function(source, target, name, records.get(name, FunctionRecord()), holds)
     }
     complete = [name for name, dag in dags.items() if functions >= {each.name for each in dag.functions}]
     for name in complete:
@@ -116,19 +118,18 @@ def copy_catalog(source: KvsClient, target: Session) -> Copied:
     return Copied([name for name in public if name in functions], complete, left_out)
 
 
-def _copy_function(source: KvsClient, target: Session, name: str, record: FunctionRecord) -> bool:
-    """Register a function. Return False if the source lacks its code."""
+def _copy_function(
+    source: KvsClient, target: Session, name: str, record: FunctionRecord, holds: list[Hold | None]
+) -> bool:
+    """Register a function, and add its hold to `holds`. Return False if the source lacks its code."""
     stored = source.get(FUNCTIONS + name)
     if stored is None:
         return False
     body, signature = payload_of(stored), source.get_bytes(SIGNATURES + name) or b""
-    if signature or is_private(name):  # it is from a native client
-        function = parse(cb.Value, body)
-        if function.program and (files := source.get_bytes(FUNCTIONS + function.program)):
-            target.kvs.put_expiring(FUNCTIONS + function.program, files, EXPIRES_S if is_private(name) else 0)
+    _copy_needs(source, target.kvs, body, set())
     if options := source.get_bytes(OF_FUNCTIONS + name):
         target.kvs.put_bytes(OF_FUNCTIONS + name, options)
-    target.register_message(
+    hold = target.register_message(
         cb.Function(
             name=name,
             body=body,
@@ -140,4 +141,16 @@ def _copy_function(source: KvsClient, target: Session, name: str, record: Functi
             replicas=record.replicas,
         )
     )
+    holds.append(hold)
     return True
+
+
+def _copy_needs(source: KvsClient, target: KvsClient, function: bytes, copied: set[str]) -> None:
+    """Copy the values that a function needs. They expire unless it is registered."""
+    for key in {*needs_in(function)} - copied:
+        copied.add(key)
+        if value := source.get_bytes(key):
+            needs = needs_in(value) if key.startswith(FUNCTIONS) else []
+            target.put_expiring(key, value, EXPIRES_S, needs=needs)
+            if needs:
+                _copy_needs(source, target, value, copied)

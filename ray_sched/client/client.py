@@ -612,7 +612,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         if not self.is_connected:  # the connection is that of the parent process
             return
         self.stop_maps(NotRunningError("the client was closed before all calls of the map were submitted"))
-        self._shared.close()
+        self.holds.close()
         self.router.close(ends_group=self.group is not None)
         self._kvs.close()
         if self.group is not None:

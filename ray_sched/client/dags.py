@@ -18,17 +18,17 @@ from ray_sched.client.functions import (
     bind,
     header_for_schedule,
     nested_call,
-    plain,
     with_handler,
 )
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.request_builders import DagFunction, build_dag, build_dag_call
-from ray_sched.client.session import RENEW_S, Session
-from ray_sched.client.uploads.registration import Registration, Snapshot
+from ray_sched.client.session import Session
+from ray_sched.client.uploads.registration import Snapshot
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.definitions import ReachedCode, captured_with, in_results
 from ray_sched.code.function_code import build_function
+from ray_sched.core.calls.holders import RENEW_S
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import DagExistsError, InvalidDagError, NoSuchDagError, RaySchedError, StoreDownError
 from ray_sched.runtime.served import Served
@@ -72,7 +72,7 @@ class _NewCodeError(Exception):
 
 
 class _Registration:
-    """Registers a DAG and its functions when it is called, and again before they expire."""
+    """Registers a DAG and its functions when it is called, and again before it expires."""
 
     _pickled_fingerprint = ""
     """A copy on an executor lacks the snapshot, and must share idempotency keys with the original."""
@@ -158,20 +158,13 @@ class _Registration:
                 call.function = remote.for_dag(client)
                 continue
             if served not in names:
-                names[served] = self._callee(remote, served)
+                names[served] = remote.of_client(client).name
                 kinds[names[served]] = remote.executor or ""
             options = replace(DEFAULTS, executor=remote.executor)
             sized = replace(options, **remote.call_options.size)
             nested = nested_call(RemoteFunction(client, names[served], options=sized))
             call.function = RemoteFunction(client, names[served], options=options, function=nested)
         return {name: kinds[name] for name in sorted(kinds) if is_private(name)}
-
-    def _callee(self, remote: RemoteFunction[..., Any], served: Served) -> str:
-        """Register a function with `setup` for as long as this DAG may call it, and return its name."""
-        name = remote.of_client(self._client).name
-        if self._public_name is None or not is_private(name):
-            return name
-        return Registration(self._client, served, None, plain, is_lasting=True).register()
 
     def _parts_of(self, calls: list[tracing.TracedCall]) -> _Parts:
         parts = _Parts([], {}, [], {})
@@ -229,9 +222,7 @@ class _Registration:
         # The old DAG serves until the callees are loaded, and needs its own function for the arguments.
         may_wait = callees and self._public_name and self._client.kvs.existing([FUNCTIONS + source])
         later = [each for each in parts.functions if may_wait and each.name == source]
-        for message in parts.functions:
-            if message not in later:
-                self._client.register_message(message)
+        holds = [self._client.register_message(each) for each in parts.functions if each not in later]
         names = [DagFunction(each.name, **parts.needs.get(each.name, {})) for each in parts.functions]
         content = hashlib.sha256(repr((names, parts.links)).encode()).hexdigest()[:12]
         name = self._public_name or f"{self.title}{GENERATED_MARK}{content}"
@@ -246,6 +237,7 @@ class _Registration:
                 raise
         for message in later:
             self._client.register_message(message)
+        del holds  # the DAG holds its functions now
         return name
 
     def __getstate__(self) -> dict[str, Any]:

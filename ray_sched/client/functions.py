@@ -22,9 +22,11 @@ from ray_sched.client.uploads.registration import MapVersions, Registration, qua
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.captured import HasFunction, is_code, is_imported
 from ray_sched.code.function_code import is_async, is_generator
+from ray_sched.core.catalog.registry import FUNCTIONS, is_private
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, RaySchedError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.around import without_settings
+from ray_sched.runtime.needs import note
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization import own_modules
 from ray_sched.serialization.lazy_annotations import read_signature
@@ -180,7 +182,7 @@ def with_handler(client: Any, options: Options) -> Options:
 def header_for_schedule(
     client: Session, name: str, options: Options, needs: ArgumentDependencies
 ) -> pb.CallHeader:
-    """Return the header of a schedule's jobs. Raises InvalidArgumentError."""
+    """Return the header of a schedule's jobs, and note what they need. Raises InvalidArgumentError."""
     if options.key is not None or options.is_delayed:
         raise InvalidArgumentError(
             f"{title(name)!r}: a scheduled job cannot have the options `key`, `delay_s` or `at`"
@@ -189,9 +191,21 @@ def header_for_schedule(
         raise InvalidArgumentError(
             f"{title(name)!r}: a schedule cannot take a future as an argument: pass its result"
         )
-    header = with_handler(client, options.of_job).header(name)
+    for key, keeper in needs.values.items():
+        note(key, keeper)
+    of_jobs = with_handler(client, options.of_job)
+    if isinstance(handler := of_jobs.on_failure, Handler):
+        _note(CallTarget(handler.name, b"", handler.keeper))
+    header = of_jobs.header(name)
     header.note, header.queue, header.database = options.note, options.queue, options.database
     return header
+
+
+def _note(target: CallTarget) -> str:
+    """Note that a pickle or a schedule needs a function, and return its name."""
+    if is_private(target.name):
+        note(FUNCTIONS + target.name, target.register)
+    return target.name
 
 
 class NameOfOthers:
@@ -383,10 +397,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
                 raise
             in_position = ()
         with client.router.unless_primary_down():
-            name = remote._registered()
+            target = remote._registered()
             options = remote._for_call(remote._options.of_job)
-            return client.router.maker(name, options).call_function(
-                name,
+            return client.router.maker(target.name, options).call_function(
+                target.name,
                 args,
                 keywords,
                 options=options,
@@ -410,7 +424,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             return None
         if target := self._name.target_for(code, may_send_body=False):
             self._client.check_function(target.name, target.register)
-        return target and target._replace(register=None)
+        return target
 
     def _has_known_key(self) -> bool:
         key, client = self._options.key, self._client
@@ -421,13 +435,14 @@ class RemoteFunction(HasFunction, Generic[P, R]):
     ) -> tuple[pb.CallHeader, bytes]:
         """Return the header and the arguments of a schedule's jobs. Raises as `enqueue`, and TypeError."""
         remote, needs = self.of_client(client), ArgumentDependencies()
-        in_position, name = remote._in_position(args, keywords), remote._registered()
+        in_position, target = remote._in_position(args, keywords), remote._registered()
+        name = target.name
         arguments = build_arguments(
             f"function {title(name)!r}", name, args, keywords, needs, False, in_position
         )
-        if target := remote._registered_with(needs.needed):
-            name = target.name
-        header = header_for_schedule(client, name, remote._options, needs)
+        target = remote._registered_with(needs.needed) or target
+        _note(target)
+        header = header_for_schedule(client, target.name, remote._options, needs)
         header.consistency = check_consistency(remote._consistency)
         return header, arguments.SerializeToString()
 
@@ -439,12 +454,19 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             raise InvalidArgumentError(
                 f"on_failure must accept one argument, the failed job: {error}"
             ) from None
-        return Handler(
-            self._handler_name(), replace(self._options, on_failure=None).message().SerializeToString()
-        )
+        name, options = self._handler_name(), replace(self._options, on_failure=None)
+        keeper = self._target().register if is_private(name) else None
+        return Handler(name, options.message().SerializeToString(), keeper)
 
     def _handler_name(self) -> str:
         return self.name
+
+    def _target(self) -> CallTarget:
+        """Return the registered version. The store keeps it while the result exists."""
+        remote = self.of_client()
+        if isinstance(remote._name, str):
+            return CallTarget(remote._name, b"", remote._register)
+        return remote._name.registered()
 
     def _for_call(self, options: Options) -> Options:
         """Return the options with the registered handler, and with the fingerprint for an idempotency key."""
@@ -457,11 +479,11 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             return self._pickled_fingerprint
         return self._name.fingerprint
 
-    def _registered(self) -> str:
-        """Make sure that the group has the function, and return its name."""
-        name = self.name
-        self._client.check_function(name, self._register)
-        return name
+    def _registered(self) -> CallTarget:
+        """Make sure that the group has the function, and return its `_target`."""
+        target = self._target()
+        self._client.check_function(target.name, self._register)
+        return target
 
     def stream(self: RemoteFunction[P, list[T]], /, *args: P.args, **keywords: P.kwargs) -> Stream[T]:
         """Call a generator function on an executor, and return a `Stream` of its items.
@@ -507,7 +529,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         client = self._client
         in_position = self._in_position(args, keywords or {}) if keywords or items is not None else ()
         try:
-            name, body = (self._name, self._body) if isinstance(self._name, str) else self._name.for_call()
+            own = self._name
+            name, body, register = (
+                (own, self._body, self._register) if isinstance(own, str) else own.for_call()
+            )
         except RaySchedError as error:
             if isinstance(error, ValueError) or items:  # the caller's mistake, or a stream without a future
                 raise
@@ -520,7 +545,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             response_key=response_key,
             consistency=consistency or self._consistency,
             timeout_s=client.timeout_or_default(timeout_s),
-            register=self._register,
+            register=register,
             items=items,
             function=body,
             in_position=in_position,
@@ -544,10 +569,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             return remote.fixed(is_brief)
         if isinstance(self._name, str):
             return self
-        name, body, _ = first = self._name.target(may_send_body=is_brief)
+        name, body, register = first = self._name.target(may_send_body=is_brief)
         options = self._for_call(self._options)
         fixed: RemoteFunction[P, R] = RemoteFunction(self._client, name, self._consistency, options=options)
-        fixed._body, fixed._register, fixed._result_code = body, self._register, self._result_code
+        fixed._body, fixed._register, fixed._result_code = body, register, self._result_code
         if self._name.is_private:
             fixed._of_map = MapVersions(self._name, first, may_send_body=is_brief)
             fixed._has_versions = True
@@ -573,10 +598,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return check_arguments(self.function, args if self.is_plain else (None, *args), keywords)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self._reduce_to(self.name)  # the standard pickler cannot write code
+        return self._reduce_to(_note(self._target()))  # the standard pickler cannot write code
 
     def _reduce_with_code(self) -> tuple[Any, ...]:
-        return self._reduce_to(self.name if self.is_sent_by_name else self.function)
+        return self._reduce_to(_note(self._target()) if self.is_sent_by_name else self.function)
 
     def _reduce_to(self, name_or_code: Any) -> tuple[Any, ...]:
         parts = _remote_function, (self._client, name_or_code, self._consistency, self._options)

@@ -28,6 +28,7 @@ from ray_sched.core.slices import in_slices
 from ray_sched.errors import InvalidArgumentError, RefusedError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.current_call import Progress, progress_in
+from ray_sched.runtime.needs import collecting, note
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
@@ -455,30 +456,30 @@ class Jobs(StoredValues):
         if is_django_task(function):
             function = self._function_of_task(function, args, keywords)
         remote = self._remote(function, for_jobs=True)
-        header, schedule.arguments = remote.for_schedule(self, args, keywords)
-        self.warn_unless_durable(stacklevel=3)
-        shared = self._share_large_arguments(header, schedule)
-        primary = self.router.primary()
-        schedule.header, schedule.program = header.SerializeToString(), primary.maker.program_of_jobs()
-        primary.needs.send(primary.connection, schedule.program, header.name)
+        with collecting() as needs:
+            header, schedule.arguments = remote.for_schedule(self, args, keywords)
+            self.warn_unless_durable(stacklevel=3)
+            self._share_large_arguments(header, schedule)
+        header.needs.extend(sorted(needs))
+        schedule.header = header.SerializeToString()
+        schedule.program = self.router.primary().maker.program_of_jobs()
         requests.schedule(schedule)
-        del shared  # from now on, the store keeps these values for the schedule
 
-    def _share_large_arguments(self, header: CallHeader, schedule: pb.Schedule) -> builtins.list[object]:
+    def _share_large_arguments(self, header: CallHeader, schedule: pb.Schedule) -> None:
         """Move a schedule's large arguments to shared values, which take no memory. Raises KvsError."""
-        shared: builtins.list[object] = []
         peer = self.router.primary().peer
         if len(schedule.arguments) < LARGE_BYTES or not (peer.is_durable and peer.takes_parts):
-            return shared
+            return
 
         def put(content: bytes) -> str:
-            shared.append(value := self._shared.add(content))
-            return value.key
+            hold = self._shared.add_file(content)
+            note(hold.key, hold)
+            header.has_files = True
+            return hold.key
 
         given = parse_given(header.SerializeToString(), schedule.arguments)
         store_large_values(given, LARGE_BYTES, put)
-        schedule.arguments, header.has_files = given.SerializeToString(), bool(shared)
-        return shared
+        schedule.arguments = given.SerializeToString()
 
     def _function_of_task(self, task: Any, args: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
         backend = task.get_backend()

@@ -13,12 +13,12 @@ from typing import Any, Final, cast
 
 from ray_sched.basics.locks import new_lock
 from ray_sched.basics.sleeping import sleep
-from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.calls.routing import Router
 from ray_sched.client.calls.submitter import ClientSide
 from ray_sched.client.future import Future
+from ray_sched.client.holds import Holds
 from ray_sched.client.options import Options
 from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.peers.contact import Contact
@@ -34,8 +34,8 @@ from ray_sched.core.catalog.registry import (
     FUNCTION_RECORDS,
     FUNCTIONS,
     GENERATED_MARK,
-    LASTING_PROGRAM,
 )
+from ray_sched.core.values.needs import needs_in
 from ray_sched.errors import (
     AccessDeniedError,
     DagExistsError,
@@ -54,6 +54,7 @@ from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 from ray_sched.kvs.objects import payload_of, put_pieces
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.runtime import nesting
+from ray_sched.runtime.needs import Hold
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization.values import loads_stored
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -62,8 +63,6 @@ from ray_sched.wire.answer_forms import stored_at
 from ray_sched.wire.codec import parse
 from ray_sched.wire.internal_pb2 import FunctionRecord
 
-RENEW_S: Final = 3600.0
-"""Functions without a public name expire after a day, so a client in use registers them again every hour."""
 CREATE_RETRY_S: Final = 0.5
 """The retry delay for creating a DAG when there is no capacity."""
 RESTART_S: Final = 1.0
@@ -98,6 +97,7 @@ class Session:
 
     _kvs: KvsClient = cast(Any, OfProcess())
     router: Router = cast(Any, OfProcess())
+    holds: Holds = cast(Any, OfProcess())
 
     def __init__(self, contact: Contact, *, timeout_s: float, shows_prints: bool) -> None:
         self._timeout_s = timeout_s
@@ -108,8 +108,8 @@ class Session:
         self._open(contact, None)
         self._found_at: dict[str, float] = {}
         """When the group last had each function, for `enqueue`."""
-        self._registered_at: dict[tuple[int, str], float] = {}
-        """When each function that expires was registered, by the number of the renewal and the name."""
+        self.latest_parts: Sequence[Hold] = ()
+        """Internal: the source files and large variables of the latest function. The next may need them."""
         self._host = contact.connection.host
         self.is_connected = True
         """False in a forked process, until it uses the session."""
@@ -124,11 +124,11 @@ class Session:
         client = ClientSide(
             shows_prints=self._shows_prints,
             renewals=Renewals(renewals),
-            needs=JobNeeds(self._keys_in_use),
             before_exit=self._before_exit,
             submit=self._submit_with,
         )
         self.router = Router(contact, client)
+        self.holds = Holds(contact, self.router)
         self._renewals = client.renewals
 
     @property
@@ -185,92 +185,79 @@ class Session:
             raise refusal(error, b"".join(reason).decode(errors="replace"), what)
         return sorted(parse(shared_pb2.StringSet, raw).keys)
 
-    def register_message(self, message: cb.Function, timeout_s: float | None = None) -> None:
-        """Register a function. One whose name identifies its content is skipped if it was registered lately.
+    def register_message(self, message: cb.Function, timeout_s: float | None = None) -> Hold | None:
+        """Register a function. If its name identifies its content, return its hold, and upload it once."""
+        of_sources = self.register_program(message, timeout_s)
+        if message.expires:
+            return self.holds.hold(FUNCTIONS + message.name, partial(self._register, message, timeout_s))
+        self._register(message, timeout_s)
+        del of_sources  # the function holds them now
+        return None
 
-        Large functions go straight to the key-value store, in parts, so that they block no other request.
-        """
-        self.register_program(message, timeout_s)
-        name, now = message.name, time.monotonic()
-        known = self.router.renewals.number, name
-        is_constant = message.expires or name.startswith(LASTING_PROGRAM)
-        if is_constant and self._is_registered(name):
-            return
-        body = message.body  # protobuf copies it each time
+    def _register(
+        self, message: cb.Function, timeout_s: float | None, *, ttl_s: int = 0, holder: str = ""
+    ) -> None:
+        """Send a function. A large one goes straight to the store, in parts, so it blocks no request."""
+        name, body = message.name, message.body  # protobuf copies it each time
         is_in_callback = self._is_in_callback()
         is_large = len(body) > PART_BYTES and self.peer.takes_body_from_store and not is_in_callback
         is_archive = self.peer.needs_archive_in_store(name) and not is_in_callback
-        if (is_large and is_constant) or is_archive:  # the scheduler would only store it
-            self._upload(name, body, expires=message.expires)
-        else:
-            timeout_s = self.timeout_or_default(timeout_s)
-            if is_large:
-                key = f"{FUNCTIONS}{name}{GENERATED_MARK}{os.urandom(16).hex()}"
-                self._kvs.put_expiring(key, body, EXPIRES_S)
-                timeout_s += len(body) / SLOWEST_BYTES_PER_S
-                message = cb.Function(
-                    name=name, body=stored_at(key), signature=message.signature, kind=message.kind,
-                    batch_size=message.batch_size, batch_wait_s=message.batch_wait_s,
-                    replicas=message.replicas, owner=message.owner,
-                )  # fmt: skip
-            raw = message.SerializeToString()
-            self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", timeout_s)
+        if (is_large and message.expires) or is_archive:  # the scheduler would only store it
+            self._upload(name, body, needs_in(body), ttl_s=ttl_s, holder=holder)
+            return
+        timeout_s = self.timeout_or_default(timeout_s)
+        if is_large:
+            key = f"{FUNCTIONS}{name}{GENERATED_MARK}{os.urandom(16).hex()}"
+            self._kvs.put_expiring(key, body, EXPIRES_S)
+            timeout_s += len(body) / SLOWEST_BYTES_PER_S
+            message = cb.Function(
+                name=name, body=stored_at(key), signature=message.signature, kind=message.kind,
+                batch_size=message.batch_size, batch_wait_s=message.batch_wait_s,
+                replicas=message.replicas, owner=message.owner,
+            )  # fmt: skip
+        raw = message.SerializeToString() + cb.Function(holder=holder).SerializeToString()
+        self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", timeout_s)
         self.router.renewals.code.add(name, body)
-        if is_constant:
-            self._on_registered(known, now)
 
     def renew_if_lost(self, messages: Iterable[cb.Function]) -> None:
         """Internal: start a renewal if the store has lost code that `register_message` would skip."""
         names = {name for message in messages for name in (message.name, message.program)}
-        keys, now = [FUNCTIONS + name for name in names if self._is_registered(name)], time.monotonic()
+        keys, now = [*filter(self.holds.is_stored, (FUNCTIONS + name for name in names))], time.monotonic()
         if not keys or self._is_in_callback():
             return
         with contextlib.suppress(TimedOutError):
             if len(self._kvs.existing(keys)) < len(keys):
                 self.router.renewals.begin(now)
 
-    def register_program(self, message: cb.Function, timeout_s: float | None = None) -> None:
-        """Upload the source files that a function needs, unless that was done a short time ago."""
-        if message.program and not self._is_registered(message.program):
-            self.register_message(sources.message_of(message.program), timeout_s)
+    def register_program(self, message: cb.Function, timeout_s: float | None = None) -> Hold | None:
+        """Return the hold on the source files that a function needs, if any. Upload them once."""
 
-    def register_piece(self, piece: Piece) -> None:
-        """Upload a large variable, unless that was done a short time ago."""
-        if self._is_registered(piece.name):
-            return
+        def upload(*, ttl_s: int, holder: str) -> None:
+            self._register(sources.message_of(message.program), timeout_s, ttl_s=ttl_s, holder=holder)
+
+        return self.holds.hold(FUNCTIONS + message.program, upload) if message.program else None
+
+    def register_piece(self, piece: Piece) -> Hold:
+        """Return the hold on a large variable. Upload it once."""
         if self._is_in_callback():
-            self.register_message(cb.Function(name=piece.name, body=piece.content, expires=True))
+            upload = partial(
+                self._register, cb.Function(name=piece.name, body=piece.content, expires=True), None
+            )
         else:  # without a message, which would copy it
-            known = self.router.renewals.number, piece.name
-            self._upload(piece.name, piece.content, expires=True)
-            self.router.renewals.code.add(piece.name, piece.content)
-            self._on_registered(known, time.monotonic())
+            upload = partial(self._upload, piece.name, piece.content, ())
+        return self.holds.hold(FUNCTIONS + piece.name, upload)
 
-    def _upload(self, name: str, body: bytes, *, expires: bool) -> None:
-        """Write code straight to the store. While that is down, the member holds it."""
+    def _upload(self, name: str, body: bytes, needs: Sequence[str], *, ttl_s: int, holder: str) -> None:
+        """Write unnamed code straight to the store. While that is down, the member holds it."""
         pieces = [memoryview(b""), memoryview(body)]  # a store's file has a pickle's start, and the rest
         try:
-            put_pieces(self._kvs, FUNCTIONS + name, pieces, EXPIRES_S if expires else 0)
+            put_pieces(self._kvs, FUNCTIONS + name, pieces, ttl_s, needs=needs, holder=holder)
         except StoreDownError:
-            raw = cb.Function(name=name, body=body, expires=expires).SerializeToString()
+            raw = cb.Function(name=name, body=body, expires=True, holder=holder).SerializeToString()
             if len(raw) >= self.peer.max_message_bytes:
                 raise
             self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", None)
-
-    def _on_registered(self, known: tuple[int, str], now: float) -> None:
-        self._registered_at[known] = now
-        self.calls.needs.add(FUNCTIONS + known[1])
-
-    def _keys_in_use(self) -> Iterable[str]:
-        """Return the store keys of this client's values that expire."""
-        since = time.monotonic() - EXPIRES_S
-        return {FUNCTIONS + name for (_, name), at in self._registered_at.copy().items() if at > since}
-
-    def _is_registered(self, name: str) -> bool:
-        return (
-            time.monotonic()
-            < self._registered_at.get((self.router.renewals.number, name), -RENEW_S) + RENEW_S
-        )
+        self.router.renewals.code.add(name, body)
 
     def stored_function(self, name: str) -> Any:
         """Return the Python function that is registered under a name. Raises FunctionNotFoundError."""

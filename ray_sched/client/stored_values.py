@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any, TypeVar, cast
 
 from ray_sched.client.calls.renewal import Renewals
@@ -19,6 +18,7 @@ from ray_sched.kvs.fallback_error import is_fallback_error
 from ray_sched.kvs.objects import object_in, put_pieces
 from ray_sched.kvs.value_files import FILE_BYTES
 from ray_sched.runtime import program_warnings
+from ray_sched.runtime.needs import collecting
 from ray_sched.runtime.placeholders import using
 from ray_sched.serialization.pickling import met_code
 from ray_sched.serialization.values import from_stored_parts, pieces_for_all
@@ -37,14 +37,9 @@ class StoredValues(Session):
     def _open(self, contact: Contact, renewals: Renewals | None) -> None:
         super()._open(contact, renewals)
         calls = self.calls
-        self._shared = SharedValues(
-            calls.connection, contact.kvs, calls.program, self.router.unfinished, calls.needs
-        )
+        self._shared = SharedValues(contact.kvs, calls.program, self.holds.hold)
         if contact.peer.takes_parts:
             calls.large_arguments.reuse_with(self._shared)
-
-    def _keys_in_use(self) -> Iterable[str]:
-        return [*super()._keys_in_use(), *self._shared.keys()]
 
     def _after_fork(self) -> None:
         super()._after_fork()
@@ -54,7 +49,7 @@ class StoredValues(Session):
         """Upload a value once, and return a handle to pass to many calls, like `ray.put`.
 
         Functions receive the value instead of the handle, and type checkers treat the handle as the value.
-        The value is retained while the handle exists, or a call or job that may use it.
+        The value is retained while the handle exists, or a call, job or name that refers to it.
 
         Each call receives its own copy. With `copy=False`, you promise that no call modifies the value. An
         executor then keeps the object loaded, instead of unpickling it for each call.
@@ -69,10 +64,9 @@ class StoredValues(Session):
             assert client.submit(len, numbers).result() == 100_000
             ```
         """
-        self.calls.channel.keep_in_touch()
-        code: list[Any] = []
-        with using(met_code, code):
-            shared = self._shared.add(_pickled(value, "the shared value"), copy=copy)
+        with using(met_code, code := list[Any]()), collecting() as needs:
+            pieces = _pickled(value, "the shared value")
+        shared = self._shared.add(pieces, needs, copy=copy)
         shared.code = in_value(code)
         return cast(T, shared)
 
@@ -111,8 +105,9 @@ class StoredValues(Session):
             KvsError: The store rejected the request.
         """
         check_name("a store key", key)
-        with using(met_code, code := list[Any]()):
-            put_pieces(self._kvs, key, _pickled(value, f"the value for the store key {key!r}"))
+        with using(met_code, code := list[Any]()), collecting() as needs:
+            pieces = _pickled(value, f"the value for the store key {key!r}")
+        put_pieces(self._kvs, key, pieces, needs=needs)
         note_stored(key, code)
 
     def delete(self, key: str) -> None:

@@ -80,6 +80,8 @@ _FOR_CALLS: Final = (names.KVS, names.POLICY, names.SCHEDULER, names.INGRESS)
 _WITHOUT_TRACE: Final = (names.KVS, names.STATS, names.GOSSIP, names.WEB)
 _LAST_ANSWER_S: Final = 10.0
 """Time that the Policy has to name the missing executors after the time for the start is over."""
+COPYING_S: Final = 15.0
+"""After a drain has timed out, executors have this time to store the large inputs of jobs."""
 _DRAIN_ANSWER_S: Final = 0.5
 _POLL_S: Final = 0.05
 _IDLE_POLL_S: Final = 0.25
@@ -238,7 +240,8 @@ class Group:
     def drain(self, timeout_s: float) -> Iterator[int | None]:
         """Drain the group, and yield how many calls still run; None if that is not known.
 
-        This ends when no call runs or the time is over. The caller may leave earlier.
+        This ends when no call runs, or when the time is over and the inputs of jobs are stored. The caller
+        may leave earlier.
         """
         deadline = time.monotonic() + timeout_s
         ingress: Any = self.handles.get(names.INGRESS)
@@ -257,6 +260,17 @@ class Group:
                 return
             yield running
             answer = None
+            time.sleep(_POLL_S)
+        yield from self._await_inputs_of_jobs()
+
+    def _await_inputs_of_jobs(self) -> Iterator[None]:
+        """Wait for the store to get the large inputs of jobs. Executors copy them, and are stopped next."""
+        deadline = time.monotonic() + COPYING_S
+        while names.INGRESS in self.handles and time.monotonic() < deadline:
+            copying = self.ask("jobs_copying", {names.INGRESS: ()}, _DRAIN_ANSWER_S)[names.INGRESS]
+            if not (copying and isinstance(copying, int)):
+                return
+            yield None
             time.sleep(_POLL_S)
 
     def _drain_shared_executors(self) -> int:

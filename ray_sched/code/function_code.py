@@ -23,8 +23,9 @@ from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.source_lines import lines_of
 from ray_sched.code.surroundings import log_levels
 from ray_sched.code.variables import MEMBERS, MUTABLE, ModuleValues
-from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM, RUN
+from ray_sched.core.catalog.registry import FUNCTIONS, PROGRAM, RUN
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, OtherPythonError
+from ray_sched.runtime import needs
 from ray_sched.runtime.placeholders import using
 from ray_sched.runtime.served import Served
 from ray_sched.serialization import pickling, unpickling
@@ -71,7 +72,7 @@ def build_function(
     program = sources.current()
     process_objects.watch()
     try:
-        with using(pickling.met_code, met):
+        with using(pickling.met_code, met), needs.collecting() as needed:
             value = _pickled(body, name, captured, large, code, changes or ChangeCounts(captured))
         names = {} if expires else names_in(annotated or body)
         signature = "" if expires else signature_of(body, names)
@@ -92,8 +93,11 @@ def build_function(
     message = cb.Function(name=name, signature=signature, expires=expires)
     if len(program.archive) <= MAX_WITHIN:
         value.sources = program.archive
-    else:  # a function that stays must not need one that expires
-        value.program = message.program = (PROGRAM if expires else LASTING_PROGRAM) + program.digest
+    else:
+        value.program = message.program = PROGRAM + program.digest
+    value.needs.extend(sorted({*needed, *(FUNCTIONS + piece.name for piece in large or ())}))
+    for key, keeper in needed.items():
+        needs.note(key, keeper)
     body = value.SerializeToString(deterministic=True)
     if len(body) > MAX_FUNCTION_BYTES:
         raise InvalidArgumentError(

@@ -94,4 +94,4 @@ def _read(name: str) -> memoryview:
     try:
         return home.open(Ref(Kind.VARIABLE, name, key=FUNCTIONS + name)).parts[-1]
     except NowhereError:
-        raise FunctionNotFoundError("a large variable of the function has expired") from None
+        raise FunctionNotFoundError("the store has lost a large variable of the function") from None

@@ -29,7 +29,7 @@ from ray_sched.basics.locks import new_lock
 from ray_sched.code import notebook
 from ray_sched.code.byte_code import UNKNOWN_MODULE, Import, uses_of
 from ray_sched.code.import_log import import_of, working_directory
-from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM, PROGRAM
+from ray_sched.core.catalog.registry import GENERATED_MARK, PROGRAM
 from ray_sched.errors import BadMessageError
 from ray_sched.serialization import own_modules
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -159,11 +159,11 @@ def written_ns(module: str) -> int:
 def message_of(name: str) -> cb.Function:
     """Return the message that stores an archive which `current` has returned."""
     archive = cb.Value(body=_archives[digest_in(name)], type=cb.BYTES).SerializeToString()
-    return cb.Function(name=name, body=archive, expires=not name.startswith(LASTING_PROGRAM))
+    return cb.Function(name=name, body=archive, expires=True)
 
 
 def is_archive(name: str) -> bool:
-    return name.startswith((PROGRAM, LASTING_PROGRAM))
+    return name.startswith(PROGRAM)
 
 
 def digest_in(name: str) -> str:

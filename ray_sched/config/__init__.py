@@ -551,6 +551,11 @@ class Config:
         return self.kvs.host == "embedded" and not self.join
 
     @property
+    def store_has_holders(self) -> bool:
+        """Whether the store removes values that nothing needs. An external one keeps them."""
+        return self.kvs.host == "embedded"
+
+    @property
     def user_ids(self) -> frozenset[int]:
         """For a process of the group: the Unix users who can connect. Empty: users are not checked."""
         security = self.security

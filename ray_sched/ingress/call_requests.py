@@ -57,6 +57,8 @@ class _Kept:
     """The jobs of one request, and its calls with idempotency keys."""
 
     ids: list[str] = field(default_factory=list)
+    with_inputs: list[Call] = field(default_factory=list)
+    """The jobs that need the results of other calls."""
     holder_id: str = ""
     """The id of the call that has the request's last idempotency key."""
     joined: dict[str, str] = field(default_factory=dict)
@@ -137,7 +139,11 @@ class CallRequests:
         if refusals:
             self._free_refused(body, refusals, now)
         if kept and self._owner.mode.is_durable:
-            self._jobs.after_commit(partial(self._reply_after_commit, peer, refusals, kept))
+            reply = partial(self._reply_after_commit, peer, refusals, kept)
+            if kept.with_inputs:
+                self._jobs.when_whole(kept.with_inputs, reply)
+            else:
+                self._jobs.after_commit(reply)
             return None
         if kept or refusals:  # the caller of a kept call may wait for nothing else
             return self._reply_to(refusals, kept or _Kept())
@@ -209,6 +215,8 @@ class CallRequests:
     def _note_kept(self, header: Header, ids: list[str], new: list[str], kept: _Kept) -> None:
         owner = self._owner
         kept.ids += ids
+        if header.has_futures and header.is_job:
+            kept.with_inputs += filter(None, map(owner.table.calls.get, ids))
         if owner.mode.is_durable:
             self._ledger.unconfirmed.update(filter(None, map(owner.table.calls.get, new)))
         if header.key:

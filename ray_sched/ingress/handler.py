@@ -30,7 +30,8 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, HandedOverResults, Known, Supply, to_add_of
 from ray_sched.config import Config
 from ray_sched.core.calls.dag_ids import DagId
-from ray_sched.core.calls.programs import Program, Programs, detached, program_of
+from ray_sched.core.calls.holders import folder_of_program
+from ray_sched.core.calls.programs import Program, Programs, is_program
 from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.clock import SteadyClock
 from ray_sched.core.cloudburst.cloudburst_messages import CALL
@@ -43,10 +44,11 @@ from ray_sched.core.scheduling import release_switch
 from ray_sched.core.scheduling.health import Outlier
 from ray_sched.core.scheduling.policies import load_policy
 from ray_sched.core.scheduling.scaling import Needed
-from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
+from ray_sched.core.slices import SLICE, LongWork, Work
 from ray_sched.core.stats.history import Ring
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress import call_reports
+from ray_sched.ingress.call_holds import CallHolds, HoldWriter
 from ray_sched.ingress.call_requests import CallRequests
 from ray_sched.ingress.dag_drain import DrainSearch
 from ray_sched.ingress.executor_updates import ExecutorUpdates
@@ -75,7 +77,7 @@ T = TypeVar("T")
 _port_of: Final = itemgetter(1)
 
 
-class Outside(JobOutside, Protocol):
+class Outside(JobOutside, HoldWriter, Protocol):
     """The operations that need sockets, threads or other actors."""
 
     key_watch: KeyWatch
@@ -92,9 +94,6 @@ class Outside(JobOutside, Protocol):
 
     def check_programs(self, missing: Sequence[Program]) -> None:
         """Call `programs.refused` for each of these programs whose address refuses connections."""
-
-    def remove_shared(self, program: str) -> None:
-        """Remove the values that a program has shared."""
 
     def remove_abandoned_files(self) -> None:
         """Remove the large arguments that dead programs have left in this machine's shared memory."""
@@ -165,6 +164,7 @@ class CallHandler:
         self._journal = JournalWriter(files.journal, owner.table, self.work, counts.warn)
         self.jobs = JobHandler(config, owner, files.jobs, self._journal, outside, outlets, self.work)
         self._ledger = self.jobs.ledger
+        self.holds = CallHolds(config, owner, self.work, outside)
         self.requests = CallRequests(config, owner, self.jobs, self.programs, outside, counts)
         self.executors = ExecutorUpdates(config, self.table, owner, self.startup, outlets)
         self._effects = effects = owner.effects
@@ -310,6 +310,7 @@ class CallHandler:
             return
         self.owner.tick(now)
         self.jobs.tick(now)
+        self.holds.tick(now)
         self._report_needed(now)
         self._note_unserved(now)
         self._note_outliers()
@@ -342,12 +343,8 @@ class CallHandler:
         yield from self.requests.cancelling.of_program(program, pb.Cancellation.RUNNING)
         if not self.owner.given.kept_calls_need_files():
             self._outside.remove_abandoned_files()
-        others = detached(program)
-        for calls in in_slices([*self.owner.table.calls.values()]):
-            if any(program_of(call.id) == others and call.arguments for call in calls):
-                return  # jobs may use the shared values, so they stay
-            yield len(calls)
-        self._outside.remove_shared(program)
+        if not self.has_other_members:  # it may have lost only this member
+            self.holds.drop([folder_of_program(program)])
 
     def sweep(self, now: float) -> None:
         """Do what is due several times between two heartbeats."""
@@ -374,8 +371,12 @@ class CallHandler:
             self._clients_left_at = now + LEAVE_S
             self._callers.send_away()
         self.work.start(self.owner.drain(left_s, now, has_other_members=has_others), now)
-        running = self.owner.shutdown.running()
+        running = self.owner.shutdown.running() or self.jobs_copying(now)
         return None if not running and now < self._clients_left_at else running
+
+    def jobs_copying(self, now: float) -> int:
+        """Return how many jobs wait for the store to get a large input. They would fail after a stop."""
+        return self._ledger.count_copying(now) if self.startup.is_restored else 0
 
     def stop(self, now: float) -> None:
         """End the remaining calls, and send their answers: see `CallOwner.stop`."""
@@ -423,6 +424,8 @@ class CallHandler:
     def on_goodbye(self, id: str, now: float) -> None:
         """Note that a program ends normally."""
         self.programs.said_goodbye(id)
+        if is_program(id):
+            self.holds.drop([folder_of_program(id)])
         self.owner.results.depart(id[: self._config.constants.max_name_bytes], now)
 
     def answer(self, peer: Peer, reply: Reply) -> None:

@@ -19,14 +19,17 @@ from functools import lru_cache
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
+from ray_sched.core.calls.call import header_of
 from ray_sched.core.jobs.failure_jobs import failure_job
 from ray_sched.core.jobs.rows import Commit, Row, ScheduleRow
 from ray_sched.core.limits.limits import LimitSettings, Start
 from ray_sched.core.slices import in_slices
 from ray_sched.core.values.idempotency_keys import REMEMBERED_S
+from ray_sched.core.values.needs import needs_of
 from ray_sched.errors import KvsError
 from ray_sched.ingress.job_search import JobQuery, complete_index, index_keys, index_rows
 from ray_sched.kvs import history_table
+from ray_sched.kvs.needs import CREATE_USES, SCHEDULE
 from ray_sched.kvs.sqlite_connections import SharedConnection
 from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared, sync_folder
 from ray_sched.wire import jobs_pb2
@@ -62,9 +65,6 @@ CREATE TABLE IF NOT EXISTS limits (name TEXT PRIMARY KEY, concurrency INTEGER, r
 CREATE TABLE IF NOT EXISTS limit_starts (name TEXT, attempt TEXT, unix_s REAL);
 CREATE INDEX IF NOT EXISTS limit_starts_by_time ON limit_starts (name, unix_s);
 CREATE TABLE IF NOT EXISTS job_stamp (id INTEGER PRIMARY KEY, start TEXT, commits INTEGER);
-CREATE TABLE IF NOT EXISTS uses (
-    key TEXT, program TEXT, unix_s REAL, PRIMARY KEY (key, program)
-) WITHOUT ROWID;
 """.split(";\n")
 _COLUMNS: Final = ", ".join(Row._fields)
 _UPDATES: Final = ", ".join(
@@ -87,7 +87,6 @@ IDS_AT_ONCE: Final = MAX_PARAMETERS // 2
 EXPIRED_AT_ONCE: Final = 2000
 MAX_PAGE: Final = 1000
 MAX_PAGE_BYTES: Final = 1 << 23
-USES_KEPT_S: Final = 86_400.0
 MIN_FREE_BYTES: Final = RESERVE_BYTES + (1 << 20)
 """The disk space that new jobs must leave free for accepted jobs and their results."""
 
@@ -135,7 +134,7 @@ class JobFile:
                 # write only if needed: the disk may be full
                 if not self._read("SELECT 1 FROM sqlite_master WHERE name = 'job_stamp'"):
                     with self._writer.transaction():
-                        for statement in TABLES:
+                        for statement in (*TABLES, *CREATE_USES):
                             self._writer.execute(statement)
                 self._has_index = complete_index(self._writer, self._lister, MIN_FREE_BYTES)
                 index_keys(self._writer, MIN_FREE_BYTES)
@@ -284,10 +283,7 @@ class JobFile:
                 writer.executemany("DELETE FROM jobs WHERE id = ?", [(id,) for id in changes.removed])
             _write_rows(writer, changes, has_index=self._has_index)
             for name, row in changes.schedules.items():
-                if row is None:
-                    writer.execute("DELETE FROM schedules WHERE name = ?", (name,))
-                else:
-                    writer.execute(f"INSERT OR REPLACE INTO schedules VALUES {_marks(len(row))}", row)
+                _write_schedule(writer, name, row)
             for name, settings in changes.limits.items():
                 if settings is None:
                     writer.execute("DELETE FROM limits WHERE name = ?", (name,))
@@ -300,11 +296,6 @@ class JobFile:
                     writer.executemany(sql, latest.items())
             if changes.history:
                 history_table.add(writer, changes.history)
-            if changes.uses:
-                uses = [(*use, unix_s) for use, unix_s in changes.uses.items()]
-                writer.executemany("INSERT OR REPLACE INTO uses VALUES (?, ?, ?)", uses)
-            for use, is_needed in changes.given.items():
-                writer.execute(_HOLD if is_needed else _LET_GO, use)
         if self.is_durable:
             self.stamps = (Stamp(inode, start, commits + 1),)
             with self._as_kvs_error():  # as `synchronous=FULL` would, but the store can write meanwhile
@@ -315,21 +306,6 @@ class JobFile:
         with self._transaction() as writer:
             sql = f"DELETE FROM jobs WHERE number IN ({_EXPIRED} LIMIT {EXPIRED_AT_ONCE})"
             return writer.execute(sql, (unix_s,)).rowcount == EXPIRED_AT_ONCE
-
-    def renew_uses(self, programs: set[str], unix_s: float) -> None:
-        """Renew the claims on store keys (`uses`) of these programs and of rows.
-
-        All other claims are deleted after `USES_KEPT_S`.
-        """
-        with self._transaction() as writer:
-            users = {program for (program,) in writer.execute("SELECT DISTINCT program FROM uses")}
-            for some in in_slices([*users & programs], IDS_AT_ONCE):
-                writer.execute(
-                    f"UPDATE uses SET unix_s = ? WHERE program IN {_marks(len(some))}", [unix_s, *some]
-                )
-            has_row = "EXISTS (SELECT 1 FROM jobs WHERE id = uses.program)"
-            sql = f"DELETE FROM uses WHERE unix_s < ? AND NOT {has_row}"
-            writer.execute(sql, (unix_s - USES_KEPT_S,))
 
     # --- for the thread that makes lists ---
 
@@ -342,11 +318,11 @@ class JobFile:
         with self._as_kvs_error():
             return history_table.read(self._lister, wanted, unix_s)
 
-    def needs(self) -> set[tuple[str, str]]:
-        """Return the program and the function of each open or failed job."""
-        sql = "SELECT DISTINCT program, function FROM jobs WHERE state IN ('waiting', 'running', 'failed')"
+    def names_in_use(self) -> list[str]:
+        """Return the functions and DAGs of the pending and failed jobs."""
+        sql = "SELECT DISTINCT function FROM jobs WHERE state IN ('waiting', 'running', 'failed')"
         with self._as_kvs_error():
-            return {*self._lister.execute(sql)}
+            return [name for (name,) in self._lister.execute(sql)]
 
     def ahead_of(self, unix_s: float) -> Iterator[Row]:
         """Yield the rows that have ended after a time, or are shelved until after it.
@@ -395,9 +371,6 @@ class JobFile:
         return numbers
 
 
-_HOLD: Final = "INSERT OR IGNORE INTO uses VALUES (?, ?, 0)"
-"""SQL that keeps a large argument in the store while a row needs it. The row's id replaces the program."""
-_LET_GO: Final = "DELETE FROM uses WHERE key = ? AND program = ?"
 _WINDOW_S: Final = "(SELECT window_s FROM limits WHERE name = ?1)"
 _OLD_STARTS: Final = f"DELETE FROM limit_starts WHERE name = ?1 AND unix_s < ?2 - {_WINDOW_S}"
 _MISDATED_STARTS: Final = f"DELETE FROM limit_starts WHERE name = ?1 AND unix_s > ?2 + {_WINDOW_S}"
@@ -421,7 +394,24 @@ def _write_rows(writer: sqlite3.Connection, changes: Commit, *, has_index: bool)
             index_rows(writer, rows)
     for id in failing:
         [fields] = writer.execute(failed, (id,))  # with the times that only the earlier row had
-        writer.execute(_upsert(1), failure_job(Row._make(fields), changes.after_failures[id]))
+        writer.execute(_upsert(1), handler := failure_job(Row._make(fields), changes.after_failures[id]))
+        _add_uses(writer, [(handler.id, key) for key in needs_of(header_of(handler.header))])
+    _add_uses(writer, changes.uses)
+
+
+def _write_schedule(writer: sqlite3.Connection, name: str, row: ScheduleRow | None) -> None:
+    writer.execute("DELETE FROM uses WHERE holder = ?", (SCHEDULE + name,))
+    if row is None:
+        writer.execute("DELETE FROM schedules WHERE name = ?", (name,))
+    else:
+        writer.execute(f"INSERT OR REPLACE INTO schedules VALUES {_marks(len(row))}", row)
+        _add_uses(writer, [(SCHEDULE + name, key) for key in needs_of(header_of(row.header))])
+
+
+def _add_uses(writer: sqlite3.Connection, uses: Sequence[tuple[str, str]]) -> None:
+    for some in in_slices(uses, IDS_AT_ONCE):
+        values = ",".join(["(?,?)"] * len(some))
+        writer.execute(f"INSERT OR IGNORE INTO uses VALUES {values}", [*chain.from_iterable(some)])
 
 
 def _marks(count: int) -> str:

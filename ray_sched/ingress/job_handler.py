@@ -18,9 +18,8 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from ray_sched.config import Config
-from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.call import Call, header_of
 from ray_sched.core.calls.destination import ONCE
-from ray_sched.core.calls.programs import detached, is_program
 from ray_sched.core.catalog.known_releases import KnownReleases
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.executors.executor import Address
@@ -51,7 +50,7 @@ LAZY_S: Final = 0.01
 AFTER_FAILURE_S: Final = 1.0
 SETTLE_S: Final = 2.0
 """The longest time that a request waits for the store to take the results of jobs that have ended."""
-USES_PERIOD_S: Final = 3600.0
+KEEP_DAGS_S: Final = 3600.0
 
 Waiter = Callable[[RaySchedError | None, float], None]
 """A callback for a commit. It gets the commit's error or None, and the time."""
@@ -127,9 +126,12 @@ class JobHandler:
         self._committing: list[Waiter] | None = None
         """The callbacks that wait for the commit under way; None if there is no such commit."""
         self._unsettled: deque[tuple[float, Waiter]] = deque()
+        self._incomplete: list[tuple[list[Call], Waiter]] = []
+        """The new jobs whose large inputs are on their way to the store."""
         self._pausing: list[Peer] = []
         """The senders of pauses whose replies wait for the executors."""
         self._at_gates: list[tuple[int, Message]] = []
+        self._check_at = 0.0
         self._lazy_at = math.inf
         self._renew_at = 0.0
         self._is_expiring = False
@@ -162,12 +164,30 @@ class JobHandler:
         self._unsettled.append((now, waiter))
         self.due_at = -math.inf
 
+    def when_whole(self, jobs: list[Call], waiter: Waiter) -> None:
+        """Like `after_commit`, but first let the store get the inputs that these jobs have by now."""
+        self._incomplete.append((jobs, waiter))
+        self.due_at = -math.inf
+
+    def _check_incomplete(self, now: float) -> None:
+        incomplete, self._incomplete = self._incomplete, []
+        for jobs, waiter in incomplete:
+            if any(self.ledger.is_copying(job, now) for job in jobs):
+                self._incomplete.append((jobs, waiter))
+            elif errors := [*filter(None, [self.ledger.refuse_unless_whole(job, now) for job in jobs])]:
+                self._waiters.append(partial(_with_error, waiter, errors[0]))
+            else:
+                self._waiters.append(waiter)
+
     def flush(self, now: float) -> None:
         """Begin a commit if one is due. The journal must already have the changes."""
         ledger, unsettled = self.ledger, self._unsettled
         if self._pausing and not self._owner.sessions.has_open_recalls:
             while self._pausing:
                 self.reply_after_commit(self._pausing.pop(), OK.body)
+        if self._incomplete and now >= self._check_at:
+            self._check_incomplete(now)
+            self._check_at = now + LAZY_S * len(self._incomplete) ** 0.5
         first_end = next(iter(ledger.durability.unstored.values()), math.inf)
         if unsettled and now >= unsettled[0][0] + SETTLE_S:
             ledger.write_cancels()
@@ -176,7 +196,7 @@ class JobHandler:
         if self._lazy_at == math.inf and ledger.has_changes:
             self._lazy_at = now + LAZY_S
         self.due_at = unsettled[0][0] + SETTLE_S if unsettled else math.inf
-        if self._pausing:
+        if self._pausing or self._incomplete:
             self.due_at = min(self.due_at, now + LAZY_S)
         if self._committing is not None:  # its end wakes the loop
             return
@@ -252,9 +272,8 @@ class JobHandler:
         except KvsError as error:
             self._counts.warn("jobs cannot be read", error)
         if now >= self._renew_at:
-            self._renew_at = now + USES_PERIOD_S
-            self.ledger.use_old_values(now)
-            self._lists.run(file.needs, self._renew_uses, now)
+            self._renew_at = now + KEEP_DAGS_S
+            self._lists.run(file.names_in_use, self._keep_dags, now)
         self.due_at = -math.inf
 
     def follow_releases(self, now: float) -> None:
@@ -311,16 +330,11 @@ class JobHandler:
         self._is_expiring = True
         self._commits.run(partial(self.file.remove_expired, self.ledger.unix_s(now)), on_removed, now)
 
-    def _renew_uses(self, needs: Future[set[tuple[str, str]]], now: float) -> None:
-        if self._check_result(needs):
-            programs = {program for program, _ in needs.result()}
-            programs.update(row.program for row in self.schedules.by_name.values())
-            names = {name for _, name in needs.result()}
-            names.update(header_of(row.header).name for row in self.schedules.by_name.values())
-            if names:
+    def _keep_dags(self, of_jobs: Future[list[str]], now: float) -> None:
+        if self._check_result(of_jobs):
+            of_schedules = [header_of(row.header).name for row in self.schedules.by_name.values()]
+            if names := {*of_jobs.result(), *of_schedules}:
                 self._outside.keep_dags([*names])
-            work = partial(self.file.renew_uses, programs, self.ledger.unix_s(now))
-            self._commits.run(work, lambda result, now: self._check_result(result), now)
 
     def _check_result(self, result: Future[Any]) -> bool:
         """Log the error of work on the disk. Return whether the work has succeeded."""
@@ -517,15 +531,6 @@ class JobHandler:
     def on_list_pauses(self, body: bytes, peer: Peer, now: float) -> AnyReply:
         return pb.PauseList(held=self._owner.rules.paused).SerializeToString()
 
-    def on_uses(self, body: bytes, peer: Peer, now: float) -> None:
-        uses = parse(pb.Uses, body)
-        if not is_program(uses.program):
-            raise BadMessageError(f"{uses.program[:100]!r} is not a valid client id")
-        check_names(self._max_name_bytes, *uses.keys)
-        for key in uses.keys:
-            self.ledger.use(detached(uses.program), key, now)
-        self.reply_after_commit(peer, OK.body)
-
     # --- reports ---
 
     def _read_figures(self) -> None:
@@ -551,6 +556,10 @@ class JobHandler:
         yield Sample("failed_jobs", status["failed_jobs"])
         yield Sample("waiting_jobs", status["waiting_jobs"])
         yield Sample("oldest_waiting_job_seconds", status["oldest_waiting_job_s"])
+
+
+def _with_error(waiter: Waiter, error: RaySchedError, of_commit: RaySchedError | None, now: float) -> None:
+    waiter(of_commit or error, now)
 
 
 def _error_of(result: Future[Any]) -> RaySchedError | None:

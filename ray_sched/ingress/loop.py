@@ -14,13 +14,12 @@ the Policy.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -32,10 +31,9 @@ from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.metrics_publisher import metrics_enabled
 from ray_sched.config import Config
-from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.executors.executor import Address
-from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.errors import BadMessageError
 from ray_sched.ingress.executor_sender import LINGER_MS, ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, Outlets, ReportForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
@@ -59,7 +57,6 @@ from ray_sched.ingress.result_writer import ResultWriter
 from ray_sched.ingress.stalls import Collector, TurnTimer
 from ray_sched.ingress.startup import DAGS, EXECUTORS
 from ray_sched.journal.runtime_folder import runtime_file
-from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.key_watch import KeyWatch
 from ray_sched.kvs.sqlite_connections import remove_store
 from ray_sched.observe.metrics import Histogram, Sample, refusals
@@ -206,7 +203,8 @@ class IngressLoop:
         self._files.journal.close(keep=bool(self._config.kvs.path) and not self._has_written_jobs)
         if self._has_own_file:
             remove_store(self._files.jobs.path)
-        self._files.programs.close(forget=True)
+        # A persistent store still has the holds of these programs, so the next Ingress has to see their end.
+        self._files.programs.close(forget=not self._config.kvs.path)
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the Ingress's part of `ray-sched status`."""
@@ -267,7 +265,7 @@ class IngressLoop:
             native(when_serving(requests.on_locate), message_types.LOCATE),
             native(when_serving(requests.on_release), message_types.RELEASE),
             native(when_serving(jobs.on_history), message_types.READ_HISTORY),
-            native(when_serving(jobs.on_uses), message_types.USES),
+            native(when_serving(self.calls.holds.on_drop), message_types.DROP_HOLDS),
             native(when_serving(jobs.on_list), message_types.LIST_JOBS, needs_primary=True),
             native(when_serving(jobs.on_retry), message_types.RETRY, needs_primary=True),
             native(when_serving(jobs.on_run_now), message_types.RUN_NOW, needs_primary=True),
@@ -438,6 +436,9 @@ class IngressLoop:
         for act in self.mailbox.take():
             act(now)
         self._has_written_jobs = self.calls.jobs.close(now)
+        if self._config.kvs.path and self.calls.startup.is_restored:
+            self.calls.holds.finish(now)
+            self.writer.finish(LAST_WRITES_S)
         self.calls.save()
         self.calls.executors.flush(now)
 
@@ -580,18 +581,11 @@ class IngressLoop:
 
         threading.Thread(target=check, name="programs", daemon=True).start()
 
-    def remove_shared(self, program: str) -> None:
-        if self.calls.has_other_members:  # its calls at another member may need them
-            return
-
-        def remove() -> None:
-            with (
-                contextlib.suppress(RaySchedError),
-                contextlib.closing(KvsClient.of_group(self._config)) as kvs,
-            ):
-                kvs.remove(f"{SHARED_VALUES}{program}/")  # otherwise they expire
-
-        threading.Thread(target=remove, name="shared-values", daemon=True).start()
+    def write_holds(
+        self, needs: dict[str, Collection[str]], ttl_s: int, dropped: Sequence[str],
+        then: Callable[[bool, float], None],
+    ) -> None:  # fmt: skip
+        self.writer.write_holds(needs, ttl_s, dropped, then)
 
     def remove_abandoned_files(self) -> None:
         threading.Thread(target=shared_files.remove_abandoned, name="abandoned-files", daemon=True).start()

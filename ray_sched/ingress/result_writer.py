@@ -7,14 +7,15 @@ import contextlib
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Write
-from ray_sched.errors import KvsError, RaySchedError, TimedOutError
+from ray_sched.core.slices import in_slices
+from ray_sched.errors import KvsError, RaySchedError, may_pass
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.fallback_error import BELOW_RESULTS, fallback_error
 from ray_sched.kvs.lattices import LWW, Lattice, MultiCausal, parse_lattice
@@ -53,6 +54,8 @@ class ResultWriter:
         """The writes of requests that the store has refused. Each is resent alone, to find the cause."""
         self._failed: list[_Entry] = []
         self._requests: set[concurrent.futures.Future[None]] = set()
+        self._holds = concurrent.futures.ThreadPoolExecutor(1, "holds")
+        self._latest_holds: concurrent.futures.Future[None] | None = None
         self._warnings = RateLimitedWarnings(log)
 
     def write(self, writes: Iterable[Write], fallbacks: Iterable[tuple[Destination, bytes]]) -> None:
@@ -80,6 +83,20 @@ class ResultWriter:
 
         threading.Thread(target=remove, name="remove-results", daemon=True).start()
 
+    def write_holds(
+        self, needs: dict[str, Collection[str]], ttl_s: int, dropped: Sequence[str],
+        then: Callable[[bool, float], None],
+    ) -> None:  # fmt: skip
+        """See `HoldWriter`."""
+
+        def write() -> None:
+            self.kvs.hold(needs, ttl_s)
+            for keys in in_slices(dropped, MAX_KEYS):
+                self.kvs.remove(*keys)
+
+        self._latest_holds = written = self._holds.submit(write)
+        written.add_done_callback(lambda _: self._in_loop(partial(then, written.exception() is None)))
+
     def retry(self) -> None:
         """Repeat the writes that the store has not answered."""
         self._unsent.extendleft(reversed(self._failed))
@@ -89,11 +106,12 @@ class ResultWriter:
     def finish(self, timeout_s: float) -> None:
         """Send all writes, and wait for them for this time."""
         self._send(len(self._unsent) + len(self._alone) + MAX_REQUESTS)
-        concurrent.futures.wait(self._requests, timeout_s)
+        concurrent.futures.wait([*self._requests, *filter(None, [self._latest_holds])], timeout_s)
 
     def close(self, timeout_s: float) -> None:
         self.finish(timeout_s)
         self.kvs.close()
+        self._holds.shutdown(wait=False)
 
     def _lattice(self, write: Write) -> Lattice:
         if write.yields:
@@ -148,7 +166,7 @@ class ResultWriter:
         now: float,
     ) -> None:
         self._requests.discard(request)  # type: ignore[arg-type]
-        if request is not None and (isinstance(error, TimedOutError) or type(error) is KvsError):
+        if request is not None and may_pass(error):
             self._failed += entries
         elif error is not None and len(entries) > 1:
             self._alone += entries

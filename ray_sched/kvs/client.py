@@ -15,6 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Final, Protocol, Self, TypeVar
 
 import zmq
@@ -22,16 +23,28 @@ import zmq
 from ray_sched.basics.locks import new_lock
 from ray_sched.blobs.shared_files import Content
 from ray_sched.config import Config
+from ray_sched.core.calls.holders import HOLD_VALUE
 from ray_sched.core.catalog.registry import is_deleted_dag
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, PortTakenError, RaySchedError
 from ray_sched.kvs.circuit_breaker import CircuitBreaker
-from ray_sched.kvs.exchange import Effect, Exchange, LeftOut, Operation, Reconnect, Results, SendRequest
+from ray_sched.kvs.exchange import (
+    NO_LINKS,
+    Effect,
+    Exchange,
+    LeftOut,
+    Links,
+    Operation,
+    Reconnect,
+    Results,
+    SendRequest,
+)
 from ray_sched.kvs.lattices import LWW, Lattice, Priority, type_name
 from ray_sched.kvs.tasks import OnDone, Steps, Task, Tasks, read, write, write_file, write_large
 from ray_sched.kvs.timestamps import Timestamps
 from ray_sched.kvs.value_files import folder_of
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.observe.logs import RateLimitedWarnings
+from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import (
@@ -213,23 +226,36 @@ class KvsClient:
         """Merge a lattice into the key's value."""
         self._wait(self.put_future(key, lattice))
 
-    def put_many(self, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False) -> None:
+    def put_many(
+        self, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False,
+        links: Links = NO_LINKS,
+    ) -> None:  # fmt: skip
         """Merge each lattice into its key's value, the large ones first.
 
-        After an error, some may have been written. For `ttl_s` and `replaces` see `put_future`.
+        After an error, some may have been written. For the options see `put_future`.
         """
         large = {key: lattice for key, lattice in lattices.items() if _is_large(lattice)}
-        for written in [self.put_future(key, each, ttl_s, replaces=replaces) for key, each in large.items()]:
+        put = partial(self.put_future, ttl_s=ttl_s, replaces=replaces, links=links)
+        for written in [put(key, each) for key, each in large.items()]:
             self._wait(written)
         small = {key: lattice for key, lattice in lattices.items() if key not in large}
-        self._wait(self._submit(write(Operation.put(small, ttl_s, replaces=replaces))))
+        self._wait(self._submit(write(Operation.put(small, ttl_s, replaces=replaces, links=links))))
 
-    def remove(self, key: str) -> None:
-        """Remove the key, whatever it holds. Anna cannot do that, and stores an empty value."""
-        self._wait(self.remove_future(key))
+    def remove(self, *keys: str) -> None:
+        """Remove keys, whatever they hold. Anna cannot do that, and stores empty values."""
+        self._wait(self.remove_future(*keys))
 
-    def remove_future(self, key: str) -> Future[None]:
-        return self._submit(write(Operation.remove(key, self.last_write(key, b""))))
+    def remove_future(self, *keys: str) -> Future[None]:
+        return self._submit(write(Operation.remove({key: self.last_write(key, b"") for key in keys})))
+
+    def hold(self, needs: Mapping[str, Iterable[str]], ttl_s: int) -> None:
+        """Write hold keys, each with the keys that it needs: see `core/calls/holders.py`."""
+        self._wait(self.hold_future(needs, ttl_s))
+
+    def hold_future(self, needs: Mapping[str, Iterable[str]], ttl_s: int) -> Future[None]:
+        lattices = {holder: self.last_write(holder, HOLD_VALUE) for holder in needs}
+        links = {holder: anna.Links(needs=keys) for holder, keys in needs.items()}
+        return self._submit(write(Operation.put(lattices, ttl_s, replaces=True, links=links)))
 
     def get_bytes(self, key: str) -> bytes | None:
         """Return the value of a last-writer-wins key; None if the key does not exist."""
@@ -248,15 +274,24 @@ class KvsClient:
         """
         self._wait(self.put_bytes_future(key, value))
 
-    def put_expiring(self, key: str, value: bytes, ttl_s: int) -> None:
-        """Write a last-writer-wins key, which the embedded store removes after `ttl_s` seconds."""
-        self._wait(self.put_future(key, self.last_write(key, value), ttl_s, replaces=True))
+    def put_expiring(
+        self, key: str, value: bytes, ttl_s: int, *, needs: Iterable[str] = (), holder: str = ""
+    ) -> None:
+        """Write a last-writer-wins key, which the embedded store removes after `ttl_s` seconds; 0: never.
 
-    def put_file(self, key: str, content: Content, ttl_s: int) -> None:
+        For `needs` and `holder` see `Links` in anna.proto.
+        """
+        links = links_of(key, needs, holder)
+        self._wait(self.put_future(key, self.last_write(key, value), ttl_s, replaces=True, links=links))
+
+    def put_file(
+        self, key: str, content: Content, ttl_s: int, *, needs: Iterable[str] = (), holder: str = ""
+    ) -> None:
         """Write as `put_expiring` does, and let the store keep the value as a file: see `value_files.py`."""
         timestamp = self.last_write(key, b"").timestamp
         name = os.path.basename(content.path) if self.is_near() else ""
-        self._wait(self._submit(write_file(self._exchange, key, timestamp, content, name, ttl_s)))
+        links = links_of(key, needs, holder)
+        self._wait(self._submit(write_file(self._exchange, key, timestamp, content, name, ttl_s, links)))
 
     def is_near(self) -> bool:
         """Return whether this process sees the store's files."""
@@ -278,8 +313,9 @@ class KvsClient:
         return self._submit(self._read_changed(Operation.get_changed(versions, max_bytes)))
 
     def put_future(
-        self, key: str, lattice: Lattice, ttl_s: int = 0, *, replaces: bool = False, unless: str = ""
-    ) -> Future[None]:
+        self, key: str, lattice: Lattice, ttl_s: int = 0, *, replaces: bool = False, unless: str = "",
+        links: Links = NO_LINKS,
+    ) -> Future[None]:  # fmt: skip
         """Merge a lattice into the key's value, and return a future of the write.
 
         With `ttl_s`, the embedded store removes the key after that many seconds. With `replaces`, a
@@ -288,9 +324,11 @@ class KvsClient:
         """
         if _is_large(lattice):
             return self._submit(
-                write_large(self._exchange, key, lattice, ttl_s, replaces=replaces, unless=unless)
+                write_large(
+                    self._exchange, key, lattice, ttl_s, replaces=replaces, unless=unless, links=links
+                )
             )
-        return self._write({key: lattice}, ttl_s, replaces, unless)
+        return self._write({key: lattice}, ttl_s, replaces, unless, links)
 
     def put_many_future(
         self, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False
@@ -298,12 +336,12 @@ class KvsClient:
         """Write lattices like `put_future`, in one operation. If there are several, each has to be small."""
         if len(lattices) == 1:
             return self.put_future(*next(iter(lattices.items())), ttl_s, replaces=replaces)
-        return self._write(lattices, ttl_s, replaces, "")
+        return self._write(lattices, ttl_s, replaces, "", NO_LINKS)
 
     def _write(
-        self, lattices: Mapping[str, Lattice], ttl_s: int, replaces: bool, unless: str
+        self, lattices: Mapping[str, Lattice], ttl_s: int, replaces: bool, unless: str, links: Links
     ) -> Future[None]:
-        operation = Operation.put(lattices, ttl_s, replaces=replaces, unless=unless)
+        operation = Operation.put(lattices, ttl_s, replaces=replaces, unless=unless, links=links)
         if self._exchange.has_replicas:
             timestamps = [each.timestamp for each in lattices.values() if isinstance(each, LWW)]
             operation.min_s = max(map(self._timestamps.lead_s, timestamps), default=0.0)
@@ -514,6 +552,11 @@ class KvsClient:
                 task.future.set_exception(error)
         self._submitted.clear()
         self._tasks.fail_all(error)
+
+
+def links_of(key: str, needs: Iterable[str], holder: str = "") -> Links:
+    """Return the links for a write of one key."""
+    return {key: anna.Links(needs=needs, holder=holder)} if needs or holder else NO_LINKS
 
 
 def _is_large(lattice: Lattice) -> bool:

@@ -26,11 +26,19 @@ import itertools
 import random
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from types import MappingProxyType
 from typing import Final, NamedTuple, TypeVar
 
 from ray_sched.core.backoff import Backoff, with_jitter
 from ray_sched.core.bounded_dict import BoundedDict
-from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError, TimedOutError
+from ray_sched.errors import (
+    BadMessageError,
+    KvsError,
+    LatticeMismatchError,
+    RaySchedError,
+    StoreFullError,
+    TimedOutError,
+)
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice, type_name
 from ray_sched.kvs.value_parts import NoTransferError
 from ray_sched.wire import anna_pb2 as anna
@@ -38,6 +46,9 @@ from ray_sched.wire.codec import is_too_long, parse, too_long
 from ray_sched.wire.ports import KVS_ROUTING, tcp
 from ray_sched.wire.sizes import MAX_STORE_KEY_BYTES
 
+Links = Mapping[str, anna.Links]
+"""The links of the keys that a write has."""
+NO_LINKS: Final[Links] = MappingProxyType({})
 Results = dict[str, Lattice | None]
 M = TypeVar("M", anna.KeyAddressResponse, anna.KeyResponse)
 
@@ -138,8 +149,9 @@ class Operation:
 
     @classmethod
     def put(
-        cls, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False, unless: str = ""
-    ) -> Operation:
+        cls, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False, unless: str = "",
+        links: Links = NO_LINKS,
+    ) -> Operation:  # fmt: skip
         tuples = {
             key: anna.KeyTuple(
                 key=key,
@@ -148,6 +160,7 @@ class Operation:
                 ttl_s=ttl_s,
                 replaces=replaces,
                 unless=unless,
+                links=links.get(key),
             )
             for key, lattice in lattices.items()
         }
@@ -178,6 +191,7 @@ class Operation:
         *,
         replaces: bool,
         unless: str = "",
+        links: Links = NO_LINKS,
     ) -> Operation:
         """Write the value whose parts the server has."""
         payload = LWW(lattice.timestamp, b"").serialize() if isinstance(lattice, LWW) else b""
@@ -188,16 +202,18 @@ class Operation:
             ttl_s=ttl_s,
             replaces=replaces,
             unless=unless,
+            links=links.get(key),
             transfer=transfer,
             parts=parts,
         )
         return cls(anna.PUT, {key: ending})
 
     @classmethod
-    def remove(cls, key: str, empty: Lattice) -> Operation:
-        """Return an operation that removes a key. Anna cannot do that, and stores `empty` instead."""
-        operation = cls.put({key: empty})
-        operation.tuples[key].remove = True
+    def remove(cls, empty: Mapping[str, Lattice]) -> Operation:
+        """Return an operation that removes keys. Anna cannot do that, and stores the `empty` values."""
+        operation = cls.put(empty)
+        for each in operation.tuples.values():
+            each.remove = True
         return operation
 
 
@@ -447,7 +463,7 @@ class Exchange:
             )
         elif error == anna.FULL:
             operation.errors.append(
-                KvsError(
+                StoreFullError(
                     f"the key-value store is full and did not store {key!r}: delete keys, or raise "
                     "kvs.max_bytes"
                 )

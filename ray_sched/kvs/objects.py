@@ -26,18 +26,22 @@ from ray_sched.kvs.value_parts import new_version
 from ray_sched.serialization.values import dumps, dumps_as_cloudburst, loads
 
 
-def put_pieces(kvs: KvsClient, key: str, pieces: Sequence[memoryview], ttl_s: int = 0) -> None:
-    """Write a value from `pieces_for_all`, through a file if it is large. Raises as `KvsClient.put` does."""
+def put_pieces(
+    kvs: KvsClient, key: str, pieces: Sequence[memoryview], ttl_s: int = 0, *, needs: Iterable[str] = (),
+    holder: str = "",
+) -> None:  # fmt: skip
+    """Write a value from `pieces_for_all`, through a file if it is large. See `KvsClient.put_expiring`."""
     if sum(map(len, pieces)) < FILE_BYTES:
-        kvs.put_expiring(key, b"".join(pieces), ttl_s)
+        kvs.put_expiring(key, b"".join(pieces), ttl_s, needs=needs, holder=holder)
     elif kvs.is_near() and (name := _new_file(pieces)):
         try:
-            kvs.put_file(key, shared_files.content_of(name), ttl_s)
+            kvs.put_file(key, shared_files.content_of(name), ttl_s, needs=needs, holder=holder)
         finally:
             shared_files.remove(name)
     else:
         parts = [pieces[0], memoryview(b"".join(pieces[1:]))]
-        kvs.put_file(key, shared_files.Content.of_parts(parts, new_version()), ttl_s)
+        content = shared_files.Content.of_parts(parts, new_version())
+        kvs.put_file(key, content, ttl_s, needs=needs, holder=holder)
 
 
 def _new_file(pieces: Sequence[memoryview]) -> str:

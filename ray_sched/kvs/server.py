@@ -24,12 +24,13 @@ from google.protobuf.message import Message
 
 from ray_sched.blobs.shared_files import remove_spare
 from ray_sched.blobs.transfers import BlobServer
+from ray_sched.core.calls.holders import HOLDS
 from ray_sched.core.executors.cached_keys import CACHED_KEYS
-from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
+from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, StoreFullError
 from ray_sched.kvs.cache_updates import CacheUpdates
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
-from ray_sched.kvs.store import Store, StoreFullError
+from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import DiskFullError
 from ray_sched.kvs.transfers import Downloads, Uploads
 from ray_sched.kvs.unsaved_code import writes_only_code
@@ -414,7 +415,12 @@ class KvsServer:
     def _store_lattice(self, pair: anna.KeyTuple, lattice: Lattice) -> None:
         if not pair.replaces and pair.key.startswith(CACHED_KEYS):  # native nodes replace their lists
             self._caches.on_list(pair.key, lattice)
-        self._store.put(pair.key, lattice, ttl_s=pair.ttl_s, replaces=pair.replaces)
+        links = pair.links
+        if links.holder and not links.holder.startswith(HOLDS):
+            raise BadMessageError(f"{links.holder[:100]!r} is not a hold key")
+        self._store.put(
+            pair.key, lattice, pair.ttl_s, replaces=pair.replaces, needs=links.needs, holder=links.holder
+        )
 
     def _parse(self, kind: type[M], messages: list[bytes]) -> list[M]:
         """Return the requests in the messages, and drop the malformed ones."""

@@ -11,18 +11,23 @@ from __future__ import annotations
 
 import heapq
 import logging
+import math
 import os
-from collections.abc import Callable, Iterator
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
+from itertools import islice
 from typing import Final, TypeGuard, TypeVar
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
-from ray_sched.core.calls.destination import GIVEN, ONCE, RESULTS, SHARED_VALUES
+from ray_sched.core.calls.destination import GIVEN, ONCE, RESULTS
+from ray_sched.core.calls.holders import HOLD_VALUE, HOLDS, LEASE_S, UNHELD_S
 from ray_sched.core.catalog.registry import FUNCTIONS
-from ray_sched.errors import InvalidArgumentError, KvsError, LatticeMismatchError
+from ray_sched.errors import InvalidArgumentError, KvsError, LatticeMismatchError, StoreFullError
 from ray_sched.kvs.large_values import LargeValues
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
+from ray_sched.kvs.needs import Needs
 from ray_sched.kvs.store_file import Batch, DiskFullError, StoreFile
 from ray_sched.kvs.timestamps import steady_time
 from ray_sched.kvs.unsaved_code import UnsavedCode
@@ -41,26 +46,18 @@ OVERHEAD_BYTES: Final = 200
 """Bytes that a key takes in memory beside its name and value."""
 MAX_RESULTS: Final = 1 / 16
 """The share of the store for results that were also sent to their callers."""
-MAX_FUNCTIONS: Final = 1 / 4
-"""The share for large functions that expire: clients register them again if they are missing."""
+MAX_WITH_CODE: Final = 7 / 8
+"""Large code is refused if it would fill the store beyond this share. Its calls need space for results."""
 MAX_WITH_GIVEN: Final = 1 / 2
 """A large argument is refused if it would fill the store beyond this share. It can be sent in a message."""
 MAX_UNSAVED: Final = 1 / 2
 """The share for code that waits in memory while the disk is full."""
-MIN_RECHECK_S: Final = 10.0
-MAX_RECHECK_S: Final = 3600.0
-"""The limits of the delay before an expired key that a job needs is checked again.
-
-Within them, the delay is as long as the key is overdue.
-"""
-
-
-class StoreFullError(KvsError):
-    """The write would exceed the store's limit."""
+RECHECKED: Final = 500
+"""How many of the expired keys that jobs need are checked again by one `expire`."""
 
 
 class _Share:
-    """A quota for one category of values, such as results. It tracks their sizes by key, oldest first."""
+    """A quota for retained results. It tracks their sizes by key, oldest first."""
 
     def __init__(self, max_bytes: float) -> None:
         self._max_bytes = max_bytes
@@ -112,10 +109,12 @@ class Store:
         self._values: dict[str, StoredValue] = {}
         self._expiries: dict[str, float] = {}
         """When keys expire, in Unix seconds."""
-        self._next_expiries: list[tuple[float, str, float]] = []
-        """A heap of (next check, key, expiry). Outdated entries are skipped."""
+        self._next_expiries: list[tuple[float, str]] = []
+        """A heap of (expiry, key). Outdated entries are skipped."""
         self._results = _Share(max_bytes * MAX_RESULTS)
-        self._functions = _Share(max_bytes * MAX_FUNCTIONS)
+        self._needs = Needs()
+        self._kept_for_jobs = OrderedDict[str, None]()
+        """The expired keys that the table `uses` names. Nobody tells the store when that ends."""
         self._discarded: list[int] = []
         """The large values that are unused once the current batch is committed."""
         self._unmoved: list[str] = []
@@ -152,11 +151,13 @@ class Store:
         for number in unused:
             self.large.discard(number)
         self._expiries = file.expiries()
-        self._next_expiries = sorted((at, key, at) for key, at in self._expiries.items())
+        self._next_expiries = sorted((at, key) for key, at in self._expiries.items())
         self.bytes = sum(_key_bytes(key) + value.bytes for key, value in self._values.items())
         for key in sorted(self._values, key=lambda key: self._expiries.get(key, 0.0)):
-            if share := self._share_of(key):
-                share.set(key, self._limited_bytes(key))
+            if key.startswith(RESULTS):
+                self._results.set(key, self._size_of(key))
+        for holder, keys in file.needs():
+            self._needs.set(holder, keys)
         file.accept()
         if self.large.files is not None and self.large.files.are_only_copies:
             for key in lost:  # shared memory was emptied
@@ -182,11 +183,15 @@ class Store:
         value = self._values.get(key)
         return None if value is None else value.lattice
 
-    def put(self, key: str, lattice: Lattice, ttl_s: float = 0, *, replaces: bool = False) -> None:
+    def put(
+        self, key: str, lattice: Lattice, ttl_s: float = 0, *, replaces: bool = False,
+        needs: Iterable[str] = (), holder: str = "",
+    ) -> None:  # fmt: skip
         """Merge a lattice into the key's value.
 
         With `ttl_s`, the key expires after that many seconds, unless another value wins. With `replaces`, a
-        last-writer-wins value wins whatever its timestamp, and a set replaces a last-writer-wins value.
+        last-writer-wins value wins whatever its timestamp, and a set replaces a last-writer-wins value. For
+        `needs` and `holder` see `Links` in anna.proto.
 
         The write is committed on return, or at the end of the surrounding batch. After
         LatticeMismatchError, StoreFullError, KvsError, or BadMessageError for a long key, nothing has
@@ -194,7 +199,7 @@ class Store:
         """
         if self._batch is None:
             with self.batch():
-                self.put(key, lattice, ttl_s, replaces=replaces)
+                self.put(key, lattice, ttl_s, replaces=replaces, needs=needs, holder=holder)
             return
         earlier = self._value_to_merge(key, lattice, replaces)
         value = empty_value(type(lattice)) if earlier is None else earlier
@@ -205,9 +210,26 @@ class Store:
         if change is not None:
             self._apply(key, value, change, lattice, is_new=earlier is None)
         self._discard_unless(value.lattice if isinstance(value, Single) else None, before, lattice)
-        if change is not None or replaces or key.startswith(SHARED_VALUES):
+        if change is not None or replaces:
             self._set_expiry(key, self._clock() + ttl_s if ttl_s else None)
+            self._set_needs(key, frozenset(needs))
             self._limit(key)
+        if holder:
+            self.put(holder, LWW(1, HOLD_VALUE), LEASE_S, replaces=True, needs=[key])
+
+    def _set_needs(self, holder: str, keys: frozenset[str]) -> None:
+        """Replace what a key needs. An expired key that loses a holder is checked again after `UNHELD_S`."""
+        assert self._batch is not None
+        before = self._needs.of(holder)
+        if keys == before:
+            return
+        self._needs.set(holder, keys)
+        self.on_failure(partial(self._needs.set, holder, before))
+        self._batch.needs[holder] = keys
+        unheld_at = self._clock() + UNHELD_S
+        for key in before - keys:
+            if key in self._expiries:
+                self._set_expiry(key, max(unheld_at, self._expiries[key]))
 
     def _value_to_merge(self, key: str, lattice: Lattice, replaces: bool) -> StoredValue | None:
         """Return the value to merge a lattice into; None if it begins a new one. Raises as `put` does."""
@@ -230,7 +252,7 @@ class Store:
         """Add a merge to the batch, or undo it and raise StoreFullError."""
         assert self._batch is not None
         added = change.added_bytes + (_key_bytes(key) if is_new else 0)
-        if added > 0 and self.bytes + added > self._max_bytes_for(key):
+        if added > 0 and self.bytes + added > self._max_bytes_for(key, added):
             change.undo()
             self._discard_unless(None, lattice)
             raise self._full()
@@ -246,24 +268,36 @@ class Store:
     def remove(self, key: str) -> None:
         """Remove the key if it exists. This is committed as a `put` is.
 
-        A key that a job needs stays, and expires when no job needs it any more.
+        A key that has a holder stays, and expires when it has none.
         """
         if self._batch is None:
             with self.batch():
                 self.remove(key)
-        elif key.startswith(SHARED_VALUES) and key.endswith("/") and key not in self._values:
-            for below in [each for each in self._expiries if each.startswith(key)]:
-                self.remove(below)
-        elif key in self._values and not self._is_used(key):
+        elif key.startswith(HOLDS) and key.endswith("/") and key not in self._values:
+            for holder in self._needs.holders_in(key):
+                self.remove(holder)
+        elif key in self._values and not self._is_held(key):
             self._delete(key)
         elif key in self._values:
             now = self._clock()
             self._set_expiry(key, min(now, self._expiries.get(key, now)))
-            if share := self._share_of(key):  # a key that stays cannot make space for others
-                self.on_failure(partial(share.set, key, share.set(key, 0)))
+            if key.startswith(RESULTS):  # a key that stays cannot make space for others
+                self.on_failure(partial(self._results.set, key, self._results.set(key, 0)))
+
+    def _is_held(self, key: str) -> bool:
+        """Return whether a job needs a key, or another key that stays."""
+        now = self._clock()
+        for holder in self._needs.holders_of(key):
+            if self._expiries.get(holder, math.inf) > now or self._is_used(holder):
+                return True
+        return self._is_used(key)
 
     def _is_used(self, key: str) -> bool:
-        return self._file is not None and self._file.is_used(key)
+        """Return whether a job needs a key. If so, `expire` asks again later."""
+        if self._file is None or not self._file.is_used(key):
+            return False
+        self._kept_for_jobs[key] = None
+        return True
 
     def _delete(self, key: str) -> None:
         assert self._batch is not None
@@ -274,43 +308,50 @@ class Store:
         self._batch.rows.pop(key, None)
         self._discard_unless(None, value.lattice if isinstance(value, Single) else None)
         self._set_expiry(key, None)
+        self._set_needs(key, frozenset())
         self._limit(key)
         self.on_change(key)
 
     @property
     def has_garbage(self) -> bool:
         """True if writes have left work for `expire` or `sweep`."""
-        return bool(self.large.has_unused or self._results.excess() or self._functions.excess())
+        return bool(self.large.has_unused or self._results.excess())
 
     def expire(self) -> None:
-        """Remove expired keys, and the oldest results and large functions if they take too much space."""
-        now, shares = self._clock(), (self._results, self._functions)
+        """Remove the expired keys that have no holder, and the oldest results if they take too much space."""
+        now = self._clock()
         is_due = self._next_expiries and self._next_expiries[0][0] <= now
-        if not is_due and not any(share.excess() for share in shares):
+        if not (is_due or self._kept_for_jobs or self._results.excess()):
             return
         with self.batch():
-            for share in shares:
-                while (oldest := share.excess()) is not None:
-                    self.remove(oldest)
+            while (oldest := self._results.excess()) is not None:
+                self.remove(oldest)
+            for key in [*islice(self._kept_for_jobs, RECHECKED)]:
+                del self._kept_for_jobs[key]
+                self.on_failure(partial(self._kept_for_jobs.setdefault, key, None))
+                if self._expiries.get(key, math.inf) <= now:
+                    self.remove(key)
             while self._next_expiries and self._next_expiries[0][0] <= now:
                 entry = heapq.heappop(self._next_expiries)
                 self.on_failure(partial(heapq.heappush, self._next_expiries, entry))
-                _, key, expiry = entry
+                expiry, key = entry
                 if self._expiries.get(key) == expiry:
                     self.remove(key)
-                    if key in self._values:
-                        interval_s = min(max(now - expiry, MIN_RECHECK_S), MAX_RECHECK_S)
-                        heapq.heappush(self._next_expiries, (now + interval_s, key, expiry))
 
     # --- large values ---
 
     def check_space(self, key: str, added_bytes: int) -> None:
         """Raise StoreFullError if there is no space for a new value of this key that counts this much."""
         value = self._values.get(key)
-        if self.bytes + added_bytes - (0 if value is None else value.bytes) > self._max_bytes_for(key):
+        most = self._max_bytes_for(key, added_bytes)
+        if self.bytes + added_bytes - (0 if value is None else value.bytes) > most:
             raise self._full()
 
-    def _max_bytes_for(self, key: str) -> float:
+    def _max_bytes_for(self, key: str, added_bytes: int) -> float:
+        if key.startswith(HOLDS):  # nothing is freed before these are written
+            return math.inf
+        if key.startswith(FUNCTIONS) and added_bytes > PART_BYTES:
+            return self._max_bytes * MAX_WITH_CODE
         return self._max_bytes * (MAX_WITH_GIVEN if key.startswith(GIVEN) else 1)
 
     def sweep(self) -> bool:
@@ -384,6 +425,8 @@ class Store:
             return
         if self._file is None:
             raise KvsError(f"the store in {self.path} is closed")
+        if not is_code and any(batch.needs.values()):  # the file must have what they need
+            self.unsaved.save(self._file)
         if not (is_code and self.unsaved):  # code is saved in the order of its writes
             with suppress(DiskFullError) if is_code else nullcontext():
                 self._write(self._file, batch)
@@ -421,31 +464,21 @@ class Store:
             self._set(self._expiries, key, expiry)
             self._batch.expiries[key] = expiry
             if expiry is not None:
-                heapq.heappush(self._next_expiries, (expiry, key, expiry))
+                heapq.heappush(self._next_expiries, (expiry, key))
 
     def _add_bytes(self, added: int) -> None:
         self.on_failure(partial(setattr, self, "bytes", self.bytes))
         self.bytes += added
 
     def _limit(self, key: str) -> None:
-        """Update the size of a key in its quota (`_Share`), if it has one."""
-        if share := self._share_of(key):
-            before = share.set(key, self._limited_bytes(key))
-            self.on_failure(partial(share.set, key, before))
+        """Update the size of a result in its quota."""
+        if key.startswith(RESULTS):
+            before = self._results.set(key, self._size_of(key))
+            self.on_failure(partial(self._results.set, key, before))
 
-    def _share_of(self, key: str) -> _Share | None:
-        if key.startswith(FUNCTIONS):
-            return self._functions
-        return self._results if key.startswith(RESULTS) else None
-
-    def _limited_bytes(self, key: str) -> int:
-        """Return a key's size for its quota. Of functions, only large ones that expire count."""
+    def _size_of(self, key: str) -> int:
         value = self._values.get(key)
-        if value is None:
-            return 0
-        if key.startswith(FUNCTIONS) and not (key in self._expiries and value.size > PART_BYTES):
-            return 0
-        return _key_bytes(key) + value.size
+        return 0 if value is None else _key_bytes(key) + value.size
 
     def _full(self) -> StoreFullError:
         return StoreFullError(f"{self.bytes} bytes are stored, and the limit is {self._max_bytes}")

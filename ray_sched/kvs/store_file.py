@@ -12,6 +12,7 @@ the new format. `tests/kvs` has a file of each format.
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import sqlite3
@@ -25,6 +26,8 @@ from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.history_table import CREATE_HISTORY
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
+from ray_sched.kvs.needs import CREATE_NEEDS
+from ray_sched.kvs.needs_migration import give_values_holders
 from ray_sched.kvs.result_migration import give_jobs_own_results
 from ray_sched.kvs.sqlite_connections import (
     ADD_GENERATIONS,
@@ -60,9 +63,10 @@ FORMATS: Final = (
     ADD_GENERATIONS,
     CREATE_HISTORY,
     (give_jobs_own_results,),  # The values have changed, too: see `scheduler/migrations.py`.
+    (CREATE_NEEDS, give_values_holders),
 )
 """The steps of each format: SQL statements, or functions that take the connection."""
-CHECKED_TABLES: Final = ("parts", "expiries", "stamps")
+CHECKED_TABLES: Final = ("parts", "expiries", "needs", "stamps")
 """A check reads the whole table. So the store does not check `large` and the tables of jobs at its start."""
 PAGE_BYTES: Final = 4096
 CHECKPOINT_PAGES: Final = 500
@@ -91,6 +95,7 @@ class Batch:
     rows: dict[str, dict[int, Lattice | None]] = field(default_factory=dict)
     """The new rows by key; None for a deleted one."""
     expiries: dict[str, float | None] = field(default_factory=dict)
+    needs: dict[str, frozenset[str]] = field(default_factory=dict)
     large: dict[int, dict[int, bytes]] = field(default_factory=dict)
     """New parts of large values, by the numbers of value and part."""
     swept: list[tuple[int, int]] = field(default_factory=list)
@@ -98,7 +103,7 @@ class Batch:
 
     @property
     def is_empty(self) -> bool:
-        return not (self.rows or self.removed or self.expiries or self.large or self.swept)
+        return not (self.rows or self.removed or self.expiries or self.needs or self.large or self.swept)
 
     @property
     def only_removes(self) -> bool:
@@ -179,7 +184,7 @@ def _as_kvs_error(path: str) -> Iterator[None]:
     except sqlite3.OperationalError as error:
         reason = "another process has locked it" if "locked" in str(error) else error
         raise KvsError(f"the store cannot use {path}: {reason}; {_advice(path)}") from error
-    except (sqlite3.Error, BadMessageError, LatticeMismatchError, TypeError) as error:
+    except (sqlite3.Error, BadMessageError, LatticeMismatchError, TypeError, json.JSONDecodeError) as error:
         raise _unusable(path, str(error)) from error
 
 
@@ -287,6 +292,12 @@ class StoreFile:
         with _as_kvs_error(self.path):
             return dict(self._connection.execute("SELECT key, unix_s FROM expiries"))
 
+    def needs(self) -> list[tuple[str, frozenset[str]]]:
+        """Return each key that needs others, with these."""
+        with _as_kvs_error(self.path):
+            found = self._connection.execute("SELECT holder, keys FROM needs")
+            return [(holder, frozenset(json.loads(keys))) for holder, keys in found]
+
     def accept(self) -> None:
         """Commit the newest format, and begin a log that belongs to no earlier copy of the file."""
         with _as_kvs_error(self.path):
@@ -360,6 +371,8 @@ class StoreFile:
                     payload, large = _payload(lattice)
                     rows.append((key, number, lattice.type, payload, large))
                     size += len(payload)
+        needs = [(holder, json.dumps([*keys])) for holder, keys in batch.needs.items() if keys]
+        size += sum(len(keys) for _, keys in needs)
         if rows or parts:
             self._check_space(size)
         write = self._connection.executemany
@@ -375,6 +388,9 @@ class StoreFile:
                     write("INSERT OR REPLACE INTO large VALUES (?, ?)", parts)
                 if batch.swept:
                     write("DELETE FROM large WHERE id = ?", [(_id_of(*each),) for each in batch.swept])
+                if batch.needs:
+                    write("DELETE FROM needs WHERE holder = ?", [(holder,) for holder in batch.needs])
+                    write("INSERT INTO needs VALUES (?, ?)", needs)
                 for key, unix_s in batch.expiries.items():
                     if unix_s is None:
                         self._connection.execute("DELETE FROM expiries WHERE key = ?", (key,))

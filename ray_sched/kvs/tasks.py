@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from ray_sched.blobs.shared_files import HEAD, Content
 from ray_sched.errors import KvsError, RaySchedError
-from ray_sched.kvs.exchange import Exchange, Operation, Results
+from ray_sched.kvs.exchange import Exchange, Links, Operation, Results
 from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.kvs.value_parts import NoTransferError, join, split_file
 
@@ -64,13 +64,13 @@ def write(operation: Operation) -> Steps[None]:
 
 
 def write_large(
-    exchange: Exchange, key: str, lattice: Lattice, ttl_s: int, *, replaces: bool, unless: str = ""
+    exchange: Exchange, key: str, lattice: Lattice, ttl_s: int, *, replaces: bool, unless: str, links: Links
 ) -> Steps[None]:
     """Write a value in parts if the server takes them, and else as a whole."""
     yield Operation.locate(key)
     part_bytes = exchange.part_bytes
     if not part_bytes:
-        yield Operation.put({key: lattice}, ttl_s, replaces=replaces, unless=unless)
+        yield Operation.put({key: lattice}, ttl_s, replaces=replaces, unless=unless, links=links)
         return
     content = lattice.value if isinstance(lattice, LWW) else lattice.serialize()
     starts = range(0, len(content), part_bytes)
@@ -81,7 +81,9 @@ def write_large(
                 Operation.put_part(key, id, number, content[start : start + part_bytes])
                 for number, start in enumerate(starts)
             )
-            yield Operation.end_put(key, id, len(starts), lattice, ttl_s, replaces=replaces, unless=unless)
+            yield Operation.end_put(
+                key, id, len(starts), lattice, ttl_s, replaces=replaces, unless=unless, links=links
+            )
             return
         except NoTransferError:
             pass
@@ -89,7 +91,7 @@ def write_large(
 
 
 def write_file(
-    exchange: Exchange, key: str, timestamp: int, content: Content, name: str, ttl_s: int
+    exchange: Exchange, key: str, timestamp: int, content: Content, name: str, ttl_s: int, links: Links
 ) -> Steps[None]:
     """Write a last-writer-wins value that gets a file in the store: see `value_files.py`.
 
@@ -111,11 +113,13 @@ def write_file(
         start = HEAD.pack(content.note, 2) + content.whole[HEAD.size : second]
     yield Operation.locate(key)
     if not exchange.part_bytes:  # an Anna has the address of a killed store
-        yield Operation.put({key: LWW(timestamp, b"".join(parts))}, ttl_s, replaces=True)
+        yield Operation.put({key: LWW(timestamp, b"".join(parts))}, ttl_s, replaces=True, links=links)
         return
     for beginning in range(MAX_BEGINNINGS + 1):
         id = os.urandom(16).hex()
-        ending = Operation.end_put(key, id, len(parts), LWW(timestamp, b""), ttl_s, replaces=True)
+        ending = Operation.end_put(
+            key, id, len(parts), LWW(timestamp, b""), ttl_s, replaces=True, links=links
+        )
         ending.tuples[key].file = name
         ending.tuples[key].payload = LWW(timestamp, start).serialize()
         try:

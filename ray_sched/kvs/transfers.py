@@ -16,10 +16,10 @@ from typing import Final
 
 from ray_sched.blobs import shared_files
 from ray_sched.core.bounded_dict import BoundedDict
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import BadMessageError, StoreFullError
 from ray_sched.kvs.large_values import LargeValues
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
-from ray_sched.kvs.store import Store, StoreFullError
+from ray_sched.kvs.store import Store
 from ray_sched.kvs.value_parts import MAX_PARTS, LargeLWW, NoTransferError, StoredParts
 from ray_sched.wire import anna_pb2 as anna
 

@@ -9,21 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ray_sched.core.catalog.registry import FUNCTIONS, LASTING_PROGRAM, is_private
+from ray_sched.core.calls.holders import HOLDS
+from ray_sched.core.catalog.registry import FUNCTIONS, is_private
 from ray_sched.kvs.large_values import LargeValues
 from ray_sched.kvs.store_file import Batch, DiskFullError, StoreFile
 from ray_sched.wire import anna_pb2 as anna
 
 
 def writes_only_code(request: anna.KeyRequest) -> bool:
-    """Return whether all writes of a request are code that expires."""
-    return request.type == anna.PUT and all(
-        pair.key.startswith(FUNCTIONS)
-        and is_private(pair.key)
-        and not pair.key.startswith(FUNCTIONS + LASTING_PROGRAM)
-        and not pair.remove
-        for pair in request.tuples
-    )
+    """Return whether all writes of a request are unnamed code, or hold keys."""
+    return request.type == anna.PUT and all(not pair.remove and _is_code(pair.key) for pair in request.tuples)
+
+
+def _is_code(key: str) -> bool:
+    return key.startswith(HOLDS) or (key.startswith(FUNCTIONS) and is_private(key))
 
 
 class UnsavedCode:
@@ -50,6 +49,7 @@ class UnsavedCode:
         self.drop_replaced(batch)
         self._batch.removed |= batch.removed
         self._batch.expiries |= batch.expiries
+        self._batch.needs |= batch.needs
         for key, rows in batch.rows.items():
             self._batch.rows.setdefault(key, {}).update(rows)
         for number, contents in batch.large.items():
@@ -66,6 +66,8 @@ class UnsavedCode:
                 self._batch.rows[key].pop(number, None)
         for key in later.expiries:
             self._batch.expiries.pop(key, None)
+        for key in later.needs:
+            self._batch.needs.pop(key, None)
 
     def save(self, file: StoreFile) -> None:
         """Write what waits, if anything. Raises KvsError, and DiskFullError if there is still no space."""

@@ -10,20 +10,31 @@ Write a function or a DAG only within `CatalogVersions.changing`, so that other 
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
 from ray_sched.client.options import OF_FUNCTIONS
 from ray_sched.client.uploads.forwarder import Forwarder
 from ray_sched.config import Config
+from ray_sched.core.calls.holders import HOLDS, UNHELD_S
 from ray_sched.core.catalog.function_settings import Traits
 from ray_sched.core.catalog.members import catalog_name
-from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTION_RECORDS, FUNCTIONS, GENERATED_MARK, KnownDag
+from ray_sched.core.catalog.registry import (
+    FUNCTION_RECORDS,
+    FUNCTIONS,
+    GENERATED_MARK,
+    KnownDag,
+    arguments_of,
+    kept_arguments_of,
+    private_functions_of,
+)
 from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
 from ray_sched.core.slices import in_slices
+from ray_sched.core.values.needs import needs_in
 from ray_sched.errors import (
     BadMessageError,
     InvalidArgumentError,
@@ -32,7 +43,7 @@ from ray_sched.errors import (
     RaySchedError,
 )
 from ray_sched.kvs.change_counters import ChangeCounters, Count
-from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.client import KvsClient, links_of
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
 from ray_sched.kvs.objects import payload_of
 from ray_sched.signatures.signature import SIGNATURES, traits_in
@@ -49,6 +60,8 @@ FUNCTION_INDEX: Final = "funcs/index-allfuncs"
 DAG_RECORDS: Final = "ray_sched/catalog/dags/"
 DRAINING: Final = "ray_sched/draining/"
 KEYS_AT_ONCE: Final = 500
+HANDOVER_S: Final = 120
+"""A replaced or deleted DAG holds its functions for this time. By then, its calls hold them in all groups."""
 MAX_VERSION: Final = 2**32 - 1
 """Highest value in a vector clock on the wire."""
 
@@ -62,6 +75,7 @@ class CatalogStore:
         self._max_name_bytes = config.constants.max_name_bytes
         self._max_replicas = config.constants.max_executors
         self._is_causal = config.kvs.consistency == "causal"
+        self._has_holders = config.store_has_holders
         self._name = catalog_name(config)
         self.changes = ChangeCounters(config.kvs_host)
         self._counts: dict[str, Count | None] = {}
@@ -110,7 +124,7 @@ class CatalogStore:
         if function.signature or had_signature:
             signature_key = SIGNATURES + function.name
             written[signature_key] = self._kvs.last_write(signature_key, function.signature.encode())
-        self._kvs.put_many(written, replaces=True)
+        self._kvs.put_many(written, replaces=True, links=links_of(key, needs_in(function.body)))
 
     def store_deployed(self, function: DeployedFunction) -> None:
         """Write what clients read of a deployed function. Its code is in its release."""
@@ -165,23 +179,18 @@ class CatalogStore:
             raise KvsError(f"{key!r} is stored with the highest possible version: use another name")
         return version
 
-    def store_program(self, name: str, body: bytes) -> None:
-        """Write a program's source files, which are not in the index."""
-        self._kvs.put_bytes(FUNCTIONS + name, body)
-
-    def store_expiring(self, name: str, body: bytes) -> None:
-        """Write a function that expires after `EXPIRES_S`, and is not in the index."""
-        self._kvs.put_expiring(FUNCTIONS + name, body, EXPIRES_S)
+    def store_expiring(self, function: cb.Function) -> None:
+        """Write a function that lives while it has a holder, and is not in the index."""
+        body, holder = function.body, function.holder
+        ttl_s = UNHELD_S if holder else 0
+        self._kvs.put_expiring(FUNCTIONS + function.name, body, ttl_s, needs=needs_in(body), holder=holder)
 
     def copy_function(self, name: str, copy: str) -> None:
-        """Store a function under another name, which expires."""
+        """Store a function under another name, for a deleted DAG."""
         if (stored := self._kvs.get(FUNCTIONS + name)) is not None:
-            self.store_expiring(copy, payload_of(stored))
-
-    def renew(self, functions: Collection[str]) -> None:
-        for key, stored in self._kvs.get_many([FUNCTIONS + name for name in functions]).items():
-            if isinstance(stored, LWW):
-                self._kvs.put_expiring(key, stored.value, EXPIRES_S)
+            body = payload_of(stored)
+            ttl_s = HANDOVER_S if self._has_holders else 0
+            self._kvs.put_expiring(FUNCTIONS + copy, body, ttl_s, needs=needs_in(body))
 
     @contextmanager
     def new_functions(self) -> Iterator[list[str]]:
@@ -243,8 +252,19 @@ class CatalogStore:
         name = known.dag.name
         # After a read, the client writes with a timestamp that is not below the stored one.
         self._kvs.get_many([name, DAG_RECORDS + name])
+        former = self.load_dags([name]).get(name)
+        self.hold_functions(known.dag)
         self.store_record(known)
         self._kvs.put_bytes(name, known.dag.SerializeToString())
+        if former is not None and private_functions_of([former]) != private_functions_of([known.dag]):
+            self.hold_functions(former, HANDOVER_S)
+
+    def hold_functions(self, dag: cb.Dag, ttl_s: int = 0) -> None:
+        """Keep the unnamed functions of a DAG in the store, for good or for `ttl_s` seconds."""
+        keys = [FUNCTIONS + name for name in private_functions_of([dag])]
+        if keys and self._has_holders:
+            digest = hashlib.sha256(repr((dag.name, keys)).encode()).hexdigest()[:32]
+            self._kvs.hold({f"{HOLDS}dags/{digest}": keys}, ttl_s)
 
     def erase_dag(self, dag: cb.Dag) -> None:
         """Mark a DAG as deleted.
@@ -256,6 +276,9 @@ class CatalogStore:
             self._kvs.put_bytes(
                 dag.name, dag.SerializeToString() + cb.Dag(is_deleted=True).SerializeToString()
             )
+        self.hold_functions(dag, HANDOVER_S)
+        if self._has_holders and arguments_of(dag.name) in private_functions_of([dag]):
+            self._kvs.remove(FUNCTIONS + arguments_of(dag.name))  # it stays while it has a holder
 
     def load_dags(self, names: Sequence[str]) -> dict[str, cb.Dag]:
         """Return the DAGs that are stored under these names. Log values that are not DAGs."""
@@ -306,12 +329,15 @@ class CatalogStore:
             dag.ClearField("num_replicas")
         return draining
 
-    def set_draining_dags(self, dags: Iterable[KnownDag]) -> None:
+    def set_draining_dags(self, dags: Collection[KnownDag]) -> None:
         stored = cb.Arguments(keywords=["draining"])  # an empty value would count as missing
         for known in dags:  # concatenated messages merge
             replicas = cb.Dag(num_replicas=known.pins)
             stored.values.add(body=known.serialized() + replicas.SerializeToString())
-        self._kvs.put_bytes(DRAINING + self._name, stored.SerializeToString())
+        functions = private_functions_of(known.dag for known in dags)
+        functions += [kept_arguments_of(known.id) for known in dags]
+        needs = [FUNCTIONS + name for name in functions]
+        self._kvs.put_expiring(DRAINING + self._name, stored.SerializeToString(), 0, needs=needs)
 
 
 def _bytes_in(lattice: Lattice) -> bytes:

@@ -163,6 +163,11 @@ class CatalogVersions:
         if entry.startswith(f"{self._address} "):
             self.latest = max(self.latest, number)
 
+    def names(self, kind: str) -> list[str]:
+        """Return the names of all known items of a kind, including deleted ones."""
+        with self._condition:
+            return sorted({item.name for item in map(_item_in, self._seen) if item.kind == kind})
+
     def mark_outdated(self, items: Iterable[Item]) -> None:
         """Have items read again, although their versions have not changed."""
         with self._condition:

@@ -27,12 +27,9 @@ from ray_sched.config import Config
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.core.catalog.learned_dags import LearnedDags
 from ray_sched.core.catalog.registry import (
-    EXPIRES_S,
     KnownDag,
     check_new_name,
     is_private,
-    kept_arguments_of,
-    private_functions_of,
 )
 from ray_sched.core.catalog.unnamed_dags import UnnamedDags
 from ray_sched.core.executors.executor import Pin
@@ -73,7 +70,6 @@ class DagCatalog:
         self._has_executors = config.address in config.scheduler_ips
         self.draining = DrainingDags(config, catalog)
         self._has_scarce_pins = bool(config.functions_per_executor)
-        self._renew_at = 0.0
         self._create_time, self._pin_time = Histogram("create"), Histogram("pin")
 
     # --- create ---
@@ -403,17 +399,12 @@ class DagCatalog:
         now = time.monotonic()
         with self._lock:
             dags, expired = {**self._registry.dags()}, self._unnamed.expired(now)
-            copies = [*map(kept_arguments_of, self._registry.draining)]
         for name in expired:
             if name in dags:
                 with contextlib.suppress(NoSuchDagError):
                     self.delete_dag(name)
             with self._lock:  # also one that was never created
                 self._unnamed.forget(name)
-        if now >= self._renew_at:
-            pinned = [known.dag for known in dags.values() if known.is_pinned_here]
-            self._store.renew([*private_functions_of(pinned), *copies])
-            self._renew_at = now + EXPIRES_S / 4
 
     def samples(self) -> Iterator[Sample]:
         yield from self._create_time.samples()

@@ -23,7 +23,6 @@ from ray_sched.core.catalog.function_settings import (
 from ray_sched.core.catalog.nameless_releases import FunctionVersions, digest_of
 from ray_sched.core.catalog.registry import (
     GENERATED_MARK,
-    LASTING_PROGRAM,
     check_new_name,
     is_private,
 )
@@ -72,6 +71,7 @@ class HeldCode:
         with self._lock:
             if (earlier := self.remove(function.name)) is not None:
                 function.expires |= earlier.expires
+                function.holder = function.holder or earlier.holder
             self._functions[function.name] = function
             self._bytes += function.ByteSize()
             while self._bytes > MAX_BYTES:
@@ -87,11 +87,11 @@ class HeldCode:
         function = self._functions.get(name)
         return None if function is None else function.body
 
-    def empty_into(self, store: Callable[[str, bytes], None]) -> None:
+    def empty_into(self, store: Callable[[cb.Function], None]) -> None:
         """Pass each newly registered function to `store`, and drop all code. Raises what `store` raises."""
         for name, function in self._functions.copy().items():
             if function.expires:
-                store(name, function.body)
+                store(function)
             self.remove(name)
 
 
@@ -126,12 +126,9 @@ class FunctionCatalog:
         self._catalog.wait_until_loaded()  # a deployed function may have this name
         if function.expires:  # its name depends on its content, so no executor has older code
             try:
-                self._store.store_expiring(function.name, function.body)
+                self._store.store_expiring(function)
             except StoreDownError:
                 self.held.add(function)
-            return
-        if function.name.startswith(LASTING_PROGRAM):
-            self._store.store_program(function.name, function.body)
             return
         self._check_not_deployed(function.name)
         self._store.check_function_name(function.name)

@@ -204,8 +204,8 @@ class HandleMethods:
         upload = function if isinstance(function, Upload) else Upload.of(function, name)
 
         def send() -> None:
-            for message in upload.messages:
-                self._client.register_message(parse(cb.Function, message))
+            holds = [self._client.register_message(parse(cb.Function, each)) for each in upload.messages]
+            del holds  # the function holds its source files now
             if upload.options or self._client.kvs.existing([OF_FUNCTIONS + name]):
                 self._client.kvs.put_bytes(OF_FUNCTIONS + name, upload.options)
 

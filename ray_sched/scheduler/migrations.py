@@ -32,6 +32,7 @@ from ray_sched.core.catalog.releases import LISTS, ReleaseTable, pieces_prefix, 
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
+from ray_sched.kvs.needs_migration import OLD_DAGS
 from ray_sched.kvs.objects import payload_of
 from ray_sched.releases.release_files import PIECE_BYTES
 from ray_sched.releases.requirements import log_group_packages, without_group_packages
@@ -57,15 +58,29 @@ MANIFEST: Final = "manifest.json"
 def migrate(config: Config, kvs: KvsClient, store: CatalogStore, versions: CatalogVersions) -> None:
     """Migrate a group's data, unless that is done. Call `versions.read` first. Raises the store's errors."""
     mark = MIGRATED + config.group_name
-    if kvs.existing([mark]):
-        return
+    if not kvs.existing([mark]):
+        _migrate_to_6(config, kvs, store, versions)
+        with suppress(KvsError):  # a group starts with a full store, too
+            kvs.put_bytes(mark, b"1")
+    if config.has_own_store and kvs.existing([OLD_DAGS]):
+        with suppress(KvsError):
+            _hold_functions_of_dags(kvs, store, versions)
+
+
+def _hold_functions_of_dags(kvs: KvsClient, store: CatalogStore, versions: CatalogVersions) -> None:
+    """Finish the step in `kvs/needs_migration.py`."""
+    for dag in store.load_dags(versions.names(DAG)).values():
+        store.hold_functions(dag)
+    store.set_draining_dags(store.draining_dags())
+    kvs.remove(OLD_DAGS)
+
+
+def _migrate_to_6(config: Config, kvs: KvsClient, store: CatalogStore, versions: CatalogVersions) -> None:
     _migrate_function_lists(kvs, versions)
     _migrate_dag_index(config, kvs, store, versions)
     _migrate_draining_dags(config, kvs)
     if not config.join:
         _migrate_releases(kvs, table_key(config.kvs.host, config.group_of_apps))
-    with suppress(KvsError):  # a group starts with a full store, too
-        kvs.put_bytes(mark, b"1")
 
 
 def _migrate_function_lists(kvs: KvsClient, versions: CatalogVersions) -> None:

@@ -24,6 +24,7 @@ from ray_sched.core.catalog import nameless_releases
 from ray_sched.core.catalog.function_settings import FunctionSettings, settings_in
 from ray_sched.core.catalog.nameless_releases import Code, FunctionVersions, NamelessReleases, key_of_code
 from ray_sched.core.catalog.registry import FUNCTIONS, GENERATED_MARK, is_private
+from ray_sched.core.values.needs import needs_in
 from ray_sched.errors import (
     BadMessageError,
     InvalidArgumentError,
@@ -118,7 +119,8 @@ class Setups:
                     body = self._body_of(name)
                     release = table.add(name, code if body else code._replace(digest=""), body, kind)
                     if body:  # otherwise its calls find no function, and their client registers it again
-                        self._kvs.put_bytes(key_of_code(self._key, release, name), body)
+                        key = key_of_code(self._key, release, name)
+                        self._kvs.put_expiring(key, body, 0, needs=needs_in(body))
 
     def add_owner(self, function: str, program: str) -> None:
         """Let the calls of a program wait for the version that it has just registered."""

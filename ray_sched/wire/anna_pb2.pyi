@@ -55,7 +55,7 @@ DISK_FULL: AnnaError
 NO_TRANSFER: AnnaError
 
 class KeyTuple(_message.Message):
-    __slots__ = ("key", "lattice_type", "error", "payload", "address_cache_size", "invalidate", "remove", "ttl_s", "replaces", "unless", "without_value", "version", "size", "transfer", "part", "parts", "file", "origin")
+    __slots__ = ("key", "lattice_type", "error", "payload", "address_cache_size", "invalidate", "remove", "ttl_s", "replaces", "unless", "without_value", "version", "size", "transfer", "part", "parts", "file", "origin", "links")
     KEY_FIELD_NUMBER: _ClassVar[int]
     LATTICE_TYPE_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
@@ -74,6 +74,7 @@ class KeyTuple(_message.Message):
     PARTS_FIELD_NUMBER: _ClassVar[int]
     FILE_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    LINKS_FIELD_NUMBER: _ClassVar[int]
     key: str
     lattice_type: LatticeType
     error: AnnaError
@@ -92,7 +93,16 @@ class KeyTuple(_message.Message):
     parts: int
     file: str
     origin: str
-    def __init__(self, key: _Optional[str] = ..., lattice_type: _Optional[_Union[LatticeType, str]] = ..., error: _Optional[_Union[AnnaError, str]] = ..., payload: _Optional[bytes] = ..., address_cache_size: _Optional[int] = ..., invalidate: bool = ..., remove: bool = ..., ttl_s: _Optional[int] = ..., replaces: bool = ..., unless: _Optional[str] = ..., without_value: bool = ..., version: _Optional[int] = ..., size: _Optional[int] = ..., transfer: _Optional[str] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ..., file: _Optional[str] = ..., origin: _Optional[str] = ...) -> None: ...
+    links: Links
+    def __init__(self, key: _Optional[str] = ..., lattice_type: _Optional[_Union[LatticeType, str]] = ..., error: _Optional[_Union[AnnaError, str]] = ..., payload: _Optional[bytes] = ..., address_cache_size: _Optional[int] = ..., invalidate: bool = ..., remove: bool = ..., ttl_s: _Optional[int] = ..., replaces: bool = ..., unless: _Optional[str] = ..., without_value: bool = ..., version: _Optional[int] = ..., size: _Optional[int] = ..., transfer: _Optional[str] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ..., file: _Optional[str] = ..., origin: _Optional[str] = ..., links: _Optional[_Union[Links, _Mapping]] = ...) -> None: ...
+
+class Links(_message.Message):
+    __slots__ = ("needs", "holder")
+    NEEDS_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    needs: _containers.RepeatedScalarFieldContainer[str]
+    holder: str
+    def __init__(self, needs: _Optional[_Iterable[str]] = ..., holder: _Optional[str] = ...) -> None: ...
 
 class KeyRequest(_message.Message):
     __slots__ = ("type", "tuples", "response_address", "request_id", "wait_ms", "reads_parts")

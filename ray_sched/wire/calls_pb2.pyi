@@ -58,7 +58,7 @@ class FailureHandler(_message.Message):
     def __init__(self, function: _Optional[str] = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ...) -> None: ...
 
 class CallHeader(_message.Message):
-    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "takes_own_result", "client_id", "caller_reports", "may_move", "as_json", "is_awaited_over_http", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "outer_locks", "outer", "stay_bytes", "has_futures", "can_send_values", "input_ids", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "plain_hashes", "first_hashes", "declared_options", "cleared_options", "chunk_size", "generations", "step", "schedule", "note", "queue", "database", "request_id", "executor_may_store")
+    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "takes_own_result", "client_id", "caller_reports", "may_move", "as_json", "is_awaited_over_http", "stream", "prints", "traceparent", "origin", "has_files", "needs", "has_replaced_files", "outer_locks", "outer", "stay_bytes", "has_futures", "can_send_values", "input_ids", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "plain_hashes", "first_hashes", "declared_options", "cleared_options", "chunk_size", "generations", "step", "schedule", "note", "queue", "database", "request_id", "executor_may_store")
     class OuterLocksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -117,6 +117,7 @@ class CallHeader(_message.Message):
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     HAS_FILES_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_FIELD_NUMBER: _ClassVar[int]
     HAS_REPLACED_FILES_FIELD_NUMBER: _ClassVar[int]
     OUTER_LOCKS_FIELD_NUMBER: _ClassVar[int]
     OUTER_FIELD_NUMBER: _ClassVar[int]
@@ -166,6 +167,7 @@ class CallHeader(_message.Message):
     traceparent: str
     origin: str
     has_files: bool
+    needs: _containers.RepeatedScalarFieldContainer[str]
     has_replaced_files: bool
     outer_locks: _containers.ScalarMap[str, str]
     outer: OuterCall
@@ -192,7 +194,7 @@ class CallHeader(_message.Message):
     database: bytes
     request_id: int
     executor_may_store: bool
-    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., takes_own_result: bool = ..., client_id: _Optional[str] = ..., caller_reports: bool = ..., may_move: bool = ..., as_json: bool = ..., is_awaited_over_http: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., outer: _Optional[_Union[OuterCall, _Mapping]] = ..., stay_bytes: _Optional[int] = ..., has_futures: bool = ..., can_send_values: bool = ..., input_ids: _Optional[_Mapping[str, str]] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., plain_hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., first_hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ..., declared_options: _Optional[_Iterable[str]] = ..., cleared_options: _Optional[_Iterable[str]] = ..., chunk_size: _Optional[int] = ..., generations: _Optional[_Mapping[str, int]] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., queue: _Optional[str] = ..., database: _Optional[bytes] = ..., request_id: _Optional[int] = ..., executor_may_store: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., takes_own_result: bool = ..., client_id: _Optional[str] = ..., caller_reports: bool = ..., may_move: bool = ..., as_json: bool = ..., is_awaited_over_http: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., needs: _Optional[_Iterable[str]] = ..., has_replaced_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., outer: _Optional[_Union[OuterCall, _Mapping]] = ..., stay_bytes: _Optional[int] = ..., has_futures: bool = ..., can_send_values: bool = ..., input_ids: _Optional[_Mapping[str, str]] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., plain_hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., first_hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ..., declared_options: _Optional[_Iterable[str]] = ..., cleared_options: _Optional[_Iterable[str]] = ..., chunk_size: _Optional[int] = ..., generations: _Optional[_Mapping[str, int]] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., queue: _Optional[str] = ..., database: _Optional[bytes] = ..., request_id: _Optional[int] = ..., executor_may_store: bool = ...) -> None: ...
 
 class OuterCall(_message.Message):
     __slots__ = ("ip", "tid", "priority", "releases")
@@ -314,6 +316,12 @@ class Release(_message.Message):
     ids: _containers.RepeatedScalarFieldContainer[str]
     all_others: bool
     def __init__(self, caller: _Optional[str] = ..., ids: _Optional[_Iterable[str]] = ..., all_others: bool = ...) -> None: ...
+
+class DropHolds(_message.Message):
+    __slots__ = ("keys",)
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    keys: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, keys: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Locate(_message.Message):
     __slots__ = ("id", "unreachable")

@@ -67,10 +67,11 @@ CLIENT: CallSource
 STORAGE: CallSource
 
 class Function(_message.Message):
-    __slots__ = ("name", "body", "expires", "signature", "program", "kind", "batch_size", "batch_wait_s", "replicas", "owner", "is_resent")
+    __slots__ = ("name", "body", "expires", "holder", "signature", "program", "kind", "batch_size", "batch_wait_s", "replicas", "owner", "is_resent")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     PROGRAM_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -82,6 +83,7 @@ class Function(_message.Message):
     name: str
     body: bytes
     expires: bool
+    holder: str
     signature: str
     program: str
     kind: str
@@ -90,7 +92,7 @@ class Function(_message.Message):
     replicas: int
     owner: str
     is_resent: bool
-    def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ..., owner: _Optional[str] = ..., is_resent: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., holder: _Optional[str] = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ..., owner: _Optional[str] = ..., is_resent: bool = ...) -> None: ...
 
 class RemoteError(_message.Message):
     __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "missing_code", "input_id", "input_name", "arguments", "prints", "retry_after_s", "http_status")
@@ -167,7 +169,7 @@ class Variable(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Value(_message.Message):
-    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "lines", "surroundings", "log_levels", "run_began", "items", "joined", "joint", "blob", "input", "parts")
+    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "lines", "surroundings", "log_levels", "needs", "run_began", "items", "joined", "joint", "blob", "input", "parts")
     class AnnotationNamesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -197,6 +199,7 @@ class Value(_message.Message):
     LINES_FIELD_NUMBER: _ClassVar[int]
     SURROUNDINGS_FIELD_NUMBER: _ClassVar[int]
     LOG_LEVELS_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_FIELD_NUMBER: _ClassVar[int]
     RUN_BEGAN_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
@@ -219,6 +222,7 @@ class Value(_message.Message):
     lines: _containers.RepeatedCompositeFieldContainer[SourceLines]
     surroundings: bytes
     log_levels: _containers.ScalarMap[str, int]
+    needs: _containers.RepeatedScalarFieldContainer[str]
     run_began: float
     items: int
     joined: _containers.RepeatedScalarFieldContainer[int]
@@ -226,7 +230,7 @@ class Value(_message.Message):
     blob: BlobRef
     input: str
     parts: _containers.RepeatedCompositeFieldContainer[Part]
-    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., lines: _Optional[_Iterable[_Union[SourceLines, _Mapping]]] = ..., surroundings: _Optional[bytes] = ..., log_levels: _Optional[_Mapping[str, int]] = ..., run_began: _Optional[float] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ...) -> None: ...
+    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., lines: _Optional[_Iterable[_Union[SourceLines, _Mapping]]] = ..., surroundings: _Optional[bytes] = ..., log_levels: _Optional[_Mapping[str, int]] = ..., needs: _Optional[_Iterable[str]] = ..., run_began: _Optional[float] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ...) -> None: ...
 
 class SentSurroundings(_message.Message):
     __slots__ = ("argv", "env")

@@ -182,14 +182,6 @@ class ScheduleList(_message.Message):
     schedules: _containers.RepeatedCompositeFieldContainer[Schedule]
     def __init__(self, schedules: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ...) -> None: ...
 
-class Uses(_message.Message):
-    __slots__ = ("program", "keys")
-    PROGRAM_FIELD_NUMBER: _ClassVar[int]
-    KEYS_FIELD_NUMBER: _ClassVar[int]
-    program: str
-    keys: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, program: _Optional[str] = ..., keys: _Optional[_Iterable[str]] = ...) -> None: ...
-
 class ReadHistory(_message.Message):
     __slots__ = ("minutes", "step_minutes", "function")
     MINUTES_FIELD_NUMBER: _ClassVar[int]

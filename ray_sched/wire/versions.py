@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import ray_sched
 
-PROTOCOL: Final = 2
+PROTOCOL: Final = 3
 """Increase it once in each release that changes a native message, or a record of a journal."""
 UNNUMBERED: Final = 1
 """Stands for the protocols of ray_sched 0.7.0 and earlier, whose messages have no number."""

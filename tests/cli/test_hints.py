@@ -9,8 +9,7 @@ from click.testing import CliRunner
 
 import ray_sched
 from ray_sched.cli.main import main
-from ray_sched.errors import ExecutionError
-from ray_sched.kvs.store import StoreFullError
+from ray_sched.errors import ExecutionError, StoreFullError
 
 task = ray_sched.function(lambda: 1)
 

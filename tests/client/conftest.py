@@ -19,7 +19,7 @@ from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import jobs_pb2, message_types, ports
+from ray_sched.wire import message_types, ports
 from ray_sched.wire.codec import WANTS_REASON, Reply
 from ray_sched.wire.versions import Versions
 from tests.addresses import module_addresses
@@ -121,7 +121,7 @@ class FakeIngress:
         """That of the latest `Answers`."""
         self.confirmations: list[pb.Confirmation] = []
         self.lookups: list[pb.Lookup] = []
-        self.uses: list[jobs_pb2.Uses] = []
+        self.dropped_holds: list[str] = []
         self.registered: list[str] = []
         """The functions that were registered before the call that `next_call` has returned last."""
         self._calls: queue.Queue[tuple[list[str], SubmittedCall]] = queue.Queue()
@@ -176,8 +176,8 @@ class FakeIngress:
             states = {name: self.states[name] for name in lookup.names if name in self.states}
             self.lookups.append(lookup)
             return [pb.CallStates(states=states).SerializeToString(), b""]
-        if message_type == message_types.USES:
-            self.uses.append(jobs_pb2.Uses.FromString(body))
+        if message_type == message_types.DROP_HOLDS:
+            self.dropped_holds += pb.DropHolds.FromString(body).keys
         return [OK, b""]
 
     def _on_submit(self, submit: pb.Submit) -> list[bytes] | None:

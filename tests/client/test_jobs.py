@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import concurrent.futures
-import gc
 import math
 import warnings
 import weakref
@@ -16,7 +15,7 @@ from ray_sched.client.calls import futures
 from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.core.calls.destination import ONCE
-from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.holders import folder_of_program
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, NotRunningError, RefusedError
 from ray_sched.kvs.client import KvsClient
@@ -135,22 +134,16 @@ def test_only_the_first_job_warns_of_a_group_without_a_file(ingress: FakeIngress
     assert [(each.filename, "--kvs-path" in str(each.message)) for each in caught] == [(__file__, True)]
 
 
-def test_what_a_job_may_need_is_named_once_and_stays(ingress: FakeIngress, mail: Any, kvs: KvsClient) -> None:
-    client = ingress.client
-    private = client.function(lambda: 1).name
-    used: Any = client.share("used")
-    job = mail.enqueue(used)
-    mail.enqueue(used)
-    later: Any = client.share("later")
-    keys = used.key, later.key
-    assert {each.program for each in ingress.uses} == {program_of(job.id)}
-    named = [key for each in ingress.uses for key in each.keys]
-    assert named.count(FUNCTIONS + private) == named.count(used.key) == 1
-    del used, later
-    gc.collect()
-    eventually(lambda: keys[1] not in kvs.existing(keys))
-    client.close()
-    assert kvs.existing(keys) == [keys[0]]
+def test_a_job_names_its_shared_values_and_the_client_drops_its_own_holds(
+    ingress: FakeIngress, mail: Any, kvs: KvsClient
+) -> None:
+    used, unrelated = ingress.client.share("used"), ingress.client.share("unrelated")
+    mail.enqueue([used])
+    assert ingress.next_call().header.needs == [used.key]
+    del used
+    eventually(lambda: ingress.dropped_holds)
+    assert ingress.dropped_holds == [folder_of_program(ingress.client.calls.program) + "0"]
+    assert kvs.existing([unrelated.key])
 
 
 def test_wrong_schedules_and_filters_are_refused_here(ingress: FakeIngress, mail: Any) -> None:

@@ -96,7 +96,6 @@ def check_freed(world: World, programs: Sequence[str]) -> None:
     """The Ingress has no calls any more. What is lost with a message or a process expires, so this looks
     only at the `programs` that have run until the end."""
     if not (world.seen["the Ingress is killed"] or world.had_faulty_messages or world.had_broken_connections):
-        world.ingress.job_file.renew_uses(set(), world.time())
         world.store.expire()
         prefixes = tuple(GIVEN + id[:-1] for id in programs)  # the last letter marks jobs
         left = [key for key in world.store.values if key.startswith(prefixes)]

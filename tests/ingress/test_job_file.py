@@ -25,13 +25,12 @@ def file(tmp_path: Path) -> Iterator[JobFile]:
         for connection in file._connections:
             connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 999)
         row = Row._make([0] * len(Row._fields))._replace(is_job=True, state="waiting", answer=b"", error="E")
-        file.commit(Commit(rows=[row._replace(id=id) for id in IDS], uses={("key", id): 1.0 for id in IDS}))
+        file.commit(Commit(rows=[row._replace(id=id) for id in IDS], uses=[(id, "key") for id in IDS]))
         yield file
 
 
 def test_many_jobs_are_written_and_read_at_once(file: JobFile) -> None:
     assert {row.id for row in file.by_ids(IDS)} == {*IDS}
-    file.renew_uses({*IDS}, 1e6)
     assert file._read("SELECT count(*) FROM uses") == [(len(IDS),)]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from ray_sched.errors import KvsError
+from ray_sched.ingress.job_file import TABLES
 from ray_sched.kvs.sqlite_connections import SharedConnection
 from ray_sched.kvs.store import Store
 
@@ -20,6 +22,15 @@ def use(jobs: SharedConnection, *keys: str) -> None:
     with jobs.transaction():
         jobs.execute("CREATE TABLE IF NOT EXISTS uses (key TEXT PRIMARY KEY)")
         jobs.executemany("INSERT INTO uses VALUES (?)", [(key,) for key in keys])
+
+
+def as_older_format(file: sqlite3.Connection, number: int) -> None:
+    """Give a new store the tables of format 5 or 6, with those of jobs."""
+    for statement in TABLES:
+        file.execute(statement)
+    file.execute("CREATE TABLE uses (key TEXT, program TEXT, unix_s REAL, PRIMARY KEY (key, program))")
+    file.execute("DROP TABLE needs")
+    file.execute(f"PRAGMA user_version={number}")
 
 
 def keys(path: Path) -> set[str]:

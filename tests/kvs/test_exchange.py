@@ -220,7 +220,7 @@ def test_errors_of_the_server(answer: anna.KeyTuple, kind: type[RaySchedError], 
 
 def test_a_key_that_an_original_anna_cannot_delete() -> None:
     client = Client()
-    client.start(Operation.remove("k", LWW(1, b"")))
+    client.start(Operation.remove({"k": LWW(1, b"")}))
     client.locate({"k": [ONE]})
     client.answer(client.requests[0], anna.KeyTuple(key="k"))
     assert "Anna deletes only values from `put`" in str(client.error())

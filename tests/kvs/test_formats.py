@@ -1,7 +1,7 @@
 """Stores that earlier versions have written.
 
 `format_1.db` is what the version of commit 7a6cfed left behind. Each later format gets a file, too, with the
-same content: `python -m tests.kvs.write_example tests/kvs/format_7.db`.
+same content: `python -m tests.kvs.write_example tests/kvs/format_8.db`.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ def test_code_waits_in_memory_while_the_disk_is_full(
                     client.put_expiring(key, new, 100)
                     assert client.get_bytes(key) == new
                 client.remove("funcs/removed~1")
-                for key in ("funcs/named", "funcs/program~~1", "value~1"):
+                for key in ("funcs/named", "value~1"):
                     with pytest.raises(KvsError, match="the disk is full"):
                         client.put_bytes(key, new)
                 with pytest.raises(KvsError, match="is full"):

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.core.calls.destination import GIVEN
-from ray_sched.errors import BadMessageError, KvsError
+from ray_sched.errors import BadMessageError, KvsError, StoreFullError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.lattices import LWW, SetLattice
-from ray_sched.kvs.store import Store, StoreFullError
+from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import DiskFullError, StoreFile
 from ray_sched.kvs.transfers import Downloads, Uploads
 from ray_sched.kvs.value_parts import MAX_PARTS, PART_BYTES, LargeLWW, NoTransferError

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from ray_sched.core.calls.destination import ONCE
-from ray_sched.ingress.job_file import TABLES
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.store import Store
 from ray_sched.serialization.values import remote_error
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.answer_forms import stored_at
+from tests.kvs.store_files import as_older_format
 
 NOW = 1_800_000_000.0
 VALUES = {"small": b"s" * 70_000, "large": bytes(range(256)) * 4_000, "of an expired row": b"e" * 300_000}
@@ -39,8 +39,7 @@ def path(tmp_path: Path) -> Path:
         for key, value in {**VALUES, "inline": b"in its row"}.items():
             store.put(key, LWW(1, value))
     with closing(sqlite3.connect(path)) as file, file:
-        for statement in TABLES:
-            file.execute(statement)
+        as_older_format(file, 5)
         add = (
             "INSERT INTO jobs (id, state, accepted_at, ended_at, expires_at, answer, inputs, header) "
             "VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
@@ -50,7 +49,6 @@ def path(tmp_path: Path) -> Path:
             file.execute(add, (id, "done", 1, 10 + number, NOW + 60, answer, b"", header.SerializeToString()))
         inputs = cb.Arguments(inputs={id: stored_at(key) for id, key in INPUTS.items()})
         file.execute(add, ("consumer", "waiting", 1, 0, 0, b"", inputs.SerializeToString(), b""))
-        file.execute("PRAGMA user_version=5")
     return path
 
 

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from ray_sched.cli.backup import write_backup
-from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES
+from ray_sched.core.calls.destination import RESULTS
 from ray_sched.errors import KvsError
 from ray_sched.kvs.lattices import LWW
-from ray_sched.kvs.store import MAX_RECHECK_S, Store
+from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import open_shared
 from tests.kvs.store_files import assert_refused, beside, keys, killed, use
 
@@ -74,15 +74,14 @@ def test_the_start_does_not_read_the_tables_of_jobs(path: Path) -> None:
 
 def test_keys_that_jobs_need_stay_until_they_do_not(path: Path) -> None:
     now = 0.0
-    needed = {"expired", "removed", f"{SHARED_VALUES}a/0", f"{RESULTS}0"}
-    others = {f"{SHARED_VALUES}a/1", f"{RESULTS}1", f"{RESULTS}2"}
+    needed = {"expired", "removed", f"{RESULTS}0"}
+    others = {f"{RESULTS}1", f"{RESULTS}2"}
     with closing(open_shared(str(path))) as jobs:
         use(jobs, *needed)
         with closing(Store(str(path), clock=lambda: now, max_bytes=100_000)) as store:
             for key in sorted(needed | others):
                 store.put(key, LWW(1, bytes(4000)), ttl_s=0 if key == "removed" else 10)
             store.remove("removed")
-            store.remove(f"{SHARED_VALUES}a/")
             store.expire()
             assert set(store.keys()) == needed | {f"{RESULTS}2"}
         with closing(Store(str(path), clock=lambda: now)) as store:
@@ -91,7 +90,6 @@ def test_keys_that_jobs_need_stay_until_they_do_not(path: Path) -> None:
             assert set(store.keys()) == needed
             with jobs.transaction():
                 jobs.execute("DELETE FROM uses")
-            now += MAX_RECHECK_S
             store.expire()
             assert store.keys() == []
 

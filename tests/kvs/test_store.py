@@ -10,12 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES
-from ray_sched.core.catalog.registry import FUNCTIONS
-from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
+from ray_sched.core.calls.destination import RESULTS
+from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, StoreFullError
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal
-from ray_sched.kvs.store import Store, StoreFullError
-from ray_sched.kvs.value_parts import PART_BYTES
+from ray_sched.kvs.store import Store
 from tests.kvs.strategies import STRATEGIES
 
 
@@ -251,30 +249,6 @@ def test_a_full_store_takes_only_what_makes_it_smaller() -> None:
     assert store.bytes == 0
 
 
-def test_the_functions_that_were_registered_longest_ago_make_space_for_others(tmp_path: Path) -> None:
-    path, now, limit = str(tmp_path / "store.db"), 0.0, 12 * PART_BYTES
-    large = LWW(1, bytes(PART_BYTES + 1))
-    with closing(Store(path, max_bytes=limit, clock=lambda: now)) as store:
-        store.put(FUNCTIONS + "public", large)
-        store.put(FUNCTIONS + "small", LWW(1, b"x"), ttl_s=100)
-        for now, key in enumerate("aba"):  # noqa: B007
-            store.put(FUNCTIONS + key, large, ttl_s=100, replaces=True)
-        with pytest.raises(ZeroDivisionError), store.batch():
-            store.put(FUNCTIONS + "undone", large, ttl_s=100)
-            _ = 1 // 0
-        store.expire()
-        assert {*store.keys()} == {FUNCTIONS + name for name in ("public", "small", "a", "b")}
-    with closing(Store(path, max_bytes=limit, clock=lambda: now)) as store:
-        store.put(FUNCTIONS + "c", large, ttl_s=100)
-        store.expire()
-        assert {*store.keys()} == {FUNCTIONS + name for name in ("public", "small", "a", "c")}
-        store.put(FUNCTIONS + "larger than their share", LWW(1, bytes(4 * PART_BYTES)), ttl_s=100)
-        store.expire()
-        assert {*store.keys()} == {
-            FUNCTIONS + name for name in ("public", "small", "larger than their share")
-        }
-
-
 def test_the_oldest_results_make_space_for_others(tmp_path: Path) -> None:
     path = str(tmp_path / "store.db")
     results = [f"{RESULTS}{number}" for number in range(4)]
@@ -288,17 +262,3 @@ def test_the_oldest_results_make_space_for_others(tmp_path: Path) -> None:
         store.put(results[3], LWW(1, bytes(4000)))
         store.expire()
         assert len({*store.keys()} & {*results}) == 2
-
-
-def test_shared_values_are_renewed_without_their_bytes_and_end_with_their_program() -> None:
-    now = 0.0
-    store = Store(clock=lambda: now)
-    renewed, forgotten, of_dead = (SHARED_VALUES + name for name in ("a/0", "a/1", "b/0"))
-    for key in (renewed, forgotten, of_dead):
-        store.put(key, LWW(5, b"value"), 10)
-    store.remove(f"{SHARED_VALUES}b/")
-    assert store.keys() == [renewed, forgotten]
-    store.put(renewed, LWW(1, b""), 20)
-    now = 15.0
-    store.expire()
-    assert store.keys() == [renewed] and store.get(renewed) == LWW(5, b"value")

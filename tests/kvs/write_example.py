@@ -7,6 +7,7 @@ from contextlib import closing
 
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.config import Config
+from ray_sched.core.calls.holders import HOLDS
 from ray_sched.core.catalog.members import OWN_STORE
 from ray_sched.core.catalog.registry import KnownDag
 from ray_sched.kvs import store as store_module
@@ -29,7 +30,7 @@ def write(kvs: KvsClient, other: KvsClient) -> None:
     for name in names:
         function = cb.Function(name=name, body=f"code of {name}".encode(), signature="(x)")
         catalog.store_function(function, FunctionRecord())
-    catalog.store_expiring("module.f~0123456789ab", b"generated")
+    catalog.store_expiring(cb.Function(name="module.f~0123456789ab", body=b"generated", holder=HOLDS + "a/0"))
     functions = [cb.Dag.FunctionReference(name=name) for name in names]
     catalog.store_dag(KnownDag(cb.Dag(name="pipeline", functions=functions), 0, OWN_STORE, 2))
 

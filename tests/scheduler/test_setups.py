@@ -27,6 +27,9 @@ READY = ReleaseSupply(1, (DeployedFunction(name="f").SerializeToString(),))
 class Store(dict[str, bytes]):
     get_bytes, put_bytes, remove = dict.get, dict.__setitem__, dict.pop
 
+    def put_expiring(self, key, value, ttl_s, needs) -> None:
+        self[key] = value
+
     def get(self, key: str) -> LWW | None:
         return LWW(1, self[key]) if key in self else None
 

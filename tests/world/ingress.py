@@ -82,6 +82,9 @@ class HandlerHarness:
     def __init__(self, config: Config) -> None:
         self.config = config
         self.writer = self.key_watch = self
+        self.holds: dict[str, Any] = {}
+        """The keys that the handler holds in the store, by hold key."""
+        self.dropped_holds: list[str] = []
         self.events: list[object] = []
         """What the handler has for the Policy."""
 
@@ -142,8 +145,10 @@ class HandlerHarness:
     def remove_abandoned_files(self) -> None:
         """No program has real files."""
 
-    def remove_shared(self, program: str) -> None:
-        """No program shares values."""
+    def write_holds(self, needs, ttl_s, dropped, then) -> None:
+        self.holds.update(needs)
+        self.dropped_holds += dropped
+        then(True, self.handler.work.now)
 
     # --- ExecutorSender ---
 

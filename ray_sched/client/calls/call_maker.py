@@ -32,6 +32,7 @@ from ray_sched.core.calls.option_rules import may_share_block
 from ray_sched.core.calls.programs import detached
 from ray_sched.core.values.references import may_refer
 from ray_sched.runtime import nesting, spans
+from ray_sched.runtime.needs import Needs, make_lasting
 from ray_sched.runtime.placeholders import using
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
@@ -40,6 +41,8 @@ from ray_sched.wire.codec import check_name
 
 MAX_CACHED_HEADERS: Final = 1024
 """Most calls share their header with others, so it is serialized only once."""
+MAX_COMMON_VALUES: Final = 32
+"""The blocks of a map hold at most this many shared values. Items with others are separate calls."""
 _ENQUEUE: Final = Mode(wants_result=False, blocks_caller=True)
 
 
@@ -131,7 +134,13 @@ class CallMaker:
         prefix = self._prefix(options)
         of_block = pb.CallHeader(chunk_size=chunk_size).SerializeToString()
         first = CallTarget(name, function, register)
-        latest = first, self._header(name, False, options, consistency, function) + of_block
+        common_values: Needs = {}
+
+        def header_of_block(target: CallTarget) -> bytes:
+            needs = pb.CallHeader(needs=common_values).SerializeToString()
+            return self._header(target.name, False, options, consistency, target.body) + of_block + needs
+
+        latest = first, header_of_block(first)
         names_code = versions is not None and self.may_name_code(options)
         context = self._submitter.context()
 
@@ -143,11 +152,21 @@ class CallMaker:
             if versions is None or not code:
                 return latest[0]
             if (target := versions.target_for(code)) is versions.latest and target is not latest[0]:
-                latest = (
-                    target,
-                    self._header(target.name, False, options, consistency, target.body) + of_block,
-                )
+                latest = target, header_of_block(target)
             return target
+
+        def need(values: Needs) -> bool:
+            """Let the next blocks hold these values. Return False if that would be too many."""
+            nonlocal latest
+            if values.keys() <= common_values.keys():
+                return True
+            if len(common_values) + len(values) > MAX_COMMON_VALUES:
+                return False
+            common_values.update(values)
+            latest = latest[0], latest[1] + pb.CallHeader(needs=values).SerializeToString()
+            if options.detached:
+                make_lasting(values.values())
+            return True
 
         def pack(item: Sequence[Any]) -> bytes | Callable[[], Future[Any]]:
             if small := small_arguments(item):
@@ -164,7 +183,7 @@ class CallMaker:
                 and given.ByteSize() <= MAX_ITEM_BYTES
             ):
                 arguments = given.SerializeToString()
-                if not may_refer(arguments):
+                if not may_refer(arguments) and need(needs.values):
                     return arguments
             future = new_future(f"{prefix}-{next(self._numbers)}")
             alone = self._header(target.name, False, options, consistency, target.body)
@@ -179,13 +198,14 @@ class CallMaker:
                 call = PendingCall(future, header, items[0], timeout_s, register)
             else:
                 call = PendingBlock(future, header, items, timeout_s, register, self._submitter.channel.table)
+            call.values = common_values
             self._submitter.submit_block(call, options, context)
             return call
 
         def include(code: ReachedCode) -> bool:
             return names_code and target_for(code) is latest[0]
 
-        return BlockMaker(pack, send, self._connection.call_later, include)
+        return BlockMaker(pack, send, self._connection.call_later, include, need)
 
     def call_dag(
         self,
@@ -280,7 +300,10 @@ class CallMaker:
     def _header(self, name: str, is_dag: bool, options: Options, consistency: str, function: bytes) -> bytes:
         """Return a serialized `CallHeader`. Raises BadMessageError."""
         # A note is for one call, and may be large. The meaning of `at` depends on the clock of a test.
-        build = self._build_header if options.note or options.at else self._cached_header
+        # The cache would keep the code of a handler in the store.
+        build = (
+            self._build_header if options.note or options.at or options.on_failure else self._cached_header
+        )
         return build(
             name,
             is_dag,

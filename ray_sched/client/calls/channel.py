@@ -22,7 +22,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.codec import parse
-from ray_sched.wire.message_types import CANCELLATION, LOOKUP, SET_LIMIT
+from ray_sched.wire.message_types import CANCELLATION, DROP_HOLDS, LOOKUP, SET_LIMIT
 
 MAX_NAMES: Final = 1000
 """The most ids in one request. The scheduler does nothing else while it looks them up."""
@@ -156,6 +156,17 @@ class Channel:
         with contextlib.suppress(NotRunningError):
             parts = [message, SET_LIMIT]
             self.connection.send_request(ports.FUNCTION_CALL, parts, "set a limit", REPLY_S, lambda _: None)
+
+    def drop_holds(self, keys: Sequence[str]) -> None:
+        """Have hold keys removed: see `client/holds.py`. This is repeated until the scheduler accepts it."""
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            if isinstance(reply, RaySchedError) or any(reply[1:]):
+                self.connection.call_later(REPLY_S, lambda: self.drop_holds(keys))
+
+        with contextlib.suppress(NotRunningError):
+            parts = [pb.DropHolds(keys=keys).SerializeToString(), DROP_HOLDS]
+            self.connection.send_request(ports.FUNCTION_CALL, parts, "free values", REPLY_S, on_reply)
 
     def keep_in_touch(self) -> None:
         """Send this program's heartbeat if one is due, even if it has no pending calls."""

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import abc
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from ray_sched.basics.plain_numbers import plain_number
 from ray_sched.config.sizes import bytes_in
+from ray_sched.core.catalog.registry import FUNCTIONS, is_private
+from ray_sched.runtime import needs
 from ray_sched.wire import calls_pb2 as pb
 
 MAX_HTTP_NAME: Final = 255
@@ -160,12 +163,20 @@ class Errors(Values):
         return tuple(type(name, (Exception,), {"__module__": module}) for module, _, name in names)
 
 
-class Handler(NamedTuple):
+@dataclass(frozen=True)
+class Handler:
     """A function for `on_failure`, as the group knows it."""
 
     name: str
     options: bytes = b""
     """Serialized `CallOptions`."""
+    keeper: Callable[[], object] | None = field(default=None, compare=False, repr=False)
+    """Keeps an unnamed function in the store."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if is_private(self.name):
+            needs.note(FUNCTIONS + self.name, self.keeper)
+        return Handler, (self.name, self.options)
 
 
 class Handlers(Values):

@@ -70,7 +70,6 @@ class Calls:
         routing: Routing | None = None,
     ) -> None:
         self.program = client.program
-        self.needs = client.needs
         self.connection = contact.connection
         self.contact = contact
         self.peer = contact.peer

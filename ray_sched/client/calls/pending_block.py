@@ -15,6 +15,7 @@ from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.calls.renewal import Register
 from ray_sched.client.future import Future
 from ray_sched.errors import CallCancelledError
+from ray_sched.runtime.needs import Needs
 from ray_sched.serialization.values import may_be_error
 from ray_sched.wire import answer_forms, blocks
 
@@ -119,6 +120,7 @@ class PendingBlock(PendingCall):
             future, table = self.future_of(position), self._table
             call = PendingCall(future, self.header, self._items[position], self.timeout_s, self.register)
             call.options = self.options
+            call.values = self.values
             call.context = self.context
             call.sent_at = self.sent_at
             call.state = self.state  # the item continues where its block is
@@ -161,6 +163,7 @@ class CallTarget(NamedTuple):
     body: bytes
     """The function, if it is sent with the call."""
     register: Register | None
+    """It also keeps this version in the store."""
 
 
 class BlockVersions(Protocol):
@@ -185,6 +188,8 @@ class BlockMaker(NamedTuple):
     call_later: Callable[[float, Callable[[], None]], None]
     include: Callable[[frozenset[Any]], bool]
     """Gives the next blocks a version with this code. Returns False if the item needs a call of its own."""
+    need: Callable[[Needs], bool]
+    """Lets the next blocks hold these values. Returns False if they hold too many."""
 
 
 def block_with(id: str, table: PendingCalls) -> tuple[PendingBlock, int] | None:

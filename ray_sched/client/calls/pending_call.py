@@ -36,6 +36,7 @@ from ray_sched.client.values.arguments import NO_DEPENDENCIES, ArgumentDependenc
 from ray_sched.core.calls.table import IllegalTransitionError
 from ray_sched.errors import NotRunningError, TimedOutError
 from ray_sched.kvs.lattices import Lattice
+from ray_sched.runtime.needs import Needs
 from ray_sched.wire import calls_pb2 as pb
 
 # States and events are strings, because hashing an enum member would cost each call Python instructions.
@@ -146,6 +147,8 @@ class PendingCall:
     options: Options = DEFAULTS
     mode = Mode()
     dependencies: ArgumentDependencies = NO_DEPENDENCIES
+    values: Needs | None = None
+    """For items of a map: the shared values that they have in common."""
     large: SentArguments | None = None
     """Set when the call is sent, if it has large arguments."""
     sent_inputs: pb.InputIds | None = None

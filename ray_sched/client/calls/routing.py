@@ -156,7 +156,6 @@ class Router:
                 if name not in self._sessions and not self._is_closed:
                     self._sessions[name] = Calls(contact, self._client, routing=self, beside=member)
                     self._follow(self._sessions[name])
-                    member.needs.repeat()  # this scheduler has not heard which store keys the jobs need
                 session = self._sessions.get(name)
             if session is None or session.contact is not contact:
                 contact.connection.close()

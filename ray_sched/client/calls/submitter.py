@@ -17,7 +17,6 @@ from typing import Any
 
 from ray_sched.client.calls.futures import Futures
 from ray_sched.client.calls.idempotency_keys import KeyedCalls, Submit
-from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.pending_call import PendingCall
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.calls.sender import Sender
@@ -29,10 +28,10 @@ from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.streams import Items
 from ray_sched.client.values.arguments import Given, arguments_in
-from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.errors import CallCancelledError, InvalidArgumentError
 from ray_sched.runtime import nesting, spans
+from ray_sched.runtime.needs import make_lasting
 from ray_sched.serialization.values import may_be_error
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -54,7 +53,6 @@ class ClientSide:
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
     """The numbers in the ids of calls. Ids are store keys, too, so all members' calls share them."""
     renewals: Renewals = field(default_factory=Renewals)
-    needs: JobNeeds = field(default_factory=lambda: JobNeeds(tuple))
     before_exit: Callable[[], None] = lambda: None
     """Runs at the program's normal end, and may still make calls."""
     submit: Submit = _without_functions
@@ -104,6 +102,10 @@ class Submitter:
         self._table.unfinished[future] = call  # before the send, because the result may come at once
         if not self._shutdown.is_planned:
             self._shutdown.plan()
+        if values := call.dependencies.values:
+            call.change_header(needs=sorted(values))
+            if options.detached or options.key is not None:
+                make_lasting(values.values())
         try:
             if call.dependencies.futures and not isinstance(given, bytes):
                 self._await_inputs(call)
@@ -121,8 +123,6 @@ class Submitter:
         call.context = context
         if not self._shutdown.is_planned:
             self._shutdown.plan()
-        if options.detached:
-            self._before_job(call)
         self._table.unfinished[call.future] = call
         self._sender.send_block(call)
 
@@ -178,16 +178,7 @@ class Submitter:
     def _send(self, call: PendingCall, given: bytes | Given) -> None:
         """Send a call with these arguments. Raises NotRunningError."""
         call.arguments = given if isinstance(given, bytes) else self._serialized(call, given)
-        if call.options.detached:
-            self._before_job(call)
         self._sender.send(call)
-
-    def _before_job(self, call: PendingCall) -> None:
-        """Send the store keys that a job may need. They go first, so no persisted job lacks them."""
-        if self._peer.has(Feature.JOBS):
-            self._client.needs.send(
-                self.channel.connection, call.future.id[:ID_LENGTH], header_of(call.header).name
-            )
 
     def follow(self, call: PendingCall, advice: pb.Advice) -> None:
         """Follow the scheduler's advice: send a refused call in the form that it asks for."""

@@ -52,6 +52,8 @@ class Peer:
     """Whether the executors read arguments that name the files of other calls."""
     takes_body_from_store = True
     """Whether the message that registers a function may name a store key in place of the body."""
+    has_holders = True
+    """Whether the store removes the values that have no holder: see `core/calls/holders.py`."""
     tracks_programs = True
     """Whether the scheduler removes the unnamed DAGs of a program that has exited."""
     reads_local_files = True

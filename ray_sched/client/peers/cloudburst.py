@@ -23,7 +23,7 @@ from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import ports
-from ray_sched.wire.message_types import DURABLE, MAX_MESSAGE, ONLY_NATIVE
+from ray_sched.wire.message_types import ANNA, DURABLE, MAX_MESSAGE, ONLY_NATIVE
 
 CLOUDBURST_OPTIONS: Final = ("retries", "retry_on", "priority", "detached", "affinity")
 """The options that work with a Cloudburst scheduler.
@@ -39,6 +39,7 @@ def peer_of(about: str) -> Peer:
     if not words:
         return CloudburstPeer()
     peer = (Peer if ONLY_NATIVE in words else MixedPeer)(is_durable=DURABLE in words)
+    peer.has_holders = ANNA not in words
     for word in words:
         if word.startswith(MAX_MESSAGE):
             peer.max_message_bytes = int(word.removeprefix(MAX_MESSAGE))
@@ -51,6 +52,7 @@ def own_peer(config: Config) -> Peer:
     The actor starts before any executor, and Cloudburst executors may join later.
     """
     peer = MixedPeer(is_durable=bool(config.kvs.path))
+    peer.has_holders = config.store_has_holders
     peer.takes_stored_jobs = config.has_own_store
     peer.max_message_bytes = config.scheduler.max_message_bytes
     return peer
@@ -139,7 +141,7 @@ class CloudburstPeer(Peer):
     """Cloudburst's own scheduler."""
 
     channel_type = CloudburstChannel
-    takes_blocks = takes_parts = splits_code = tracks_programs = False
+    takes_blocks = takes_parts = splits_code = tracks_programs = has_holders = False
     takes_stored_arguments = takes_body_from_store = reads_local_files = fetches_files = False
     stores_results = True
     far_stay_bytes = 0

@@ -1,7 +1,6 @@
 """Registers a Python function before its first call. It is registered again
 
 - if the function, something that it refers to, or a module of the program has changed,
-- after an hour, because functions without a public name expire,
 - if the group was started anew, and does not know it any more.
 
 If the arguments of a call need further code, the call gets a version that has this code, too.
@@ -14,19 +13,17 @@ from __future__ import annotations
 import functools
 import hashlib
 import logging
-import math
 import os
 import sys
-import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import FunctionType
 from typing import Any, Final
 
 from ray_sched.basics.locks import new_lock, new_reentrant_lock
 from ray_sched.client.calls.pending_block import CallTarget
 from ray_sched.client.peers.capabilities import Feature
-from ray_sched.client.session import RENEW_S, Session
+from ray_sched.client.session import Session
 from ray_sched.client.uploads.fingerprints import fingerprint_of
 from ray_sched.code import sources
 from ray_sched.code.captured import Captured, is_code
@@ -38,6 +35,7 @@ from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.runtime import nesting, program_warnings
+from ray_sched.runtime.needs import Hold, Needs, noted
 from ray_sched.runtime.served import Served
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -130,15 +128,13 @@ class Registration:
         captured: Captured | None = None,
         kind: str = "",
         *,
-        is_lasting: bool = False,
         code: ReachedCode = frozenset(),
         checked: Captured | None = None,
         title: str = "",
     ) -> None:
         """`wrap` makes the function that executors run. `kind` is the kind of executor for other programs.
 
-        `captured` is what the function refers to, if the caller checks that for changes. With `is_lasting`, a
-        private function needs nothing else that expires, so the group can keep it after the program's end.
+        `captured` is what the function refers to, if the caller checks that for changes.
         `code` is further code for the arguments. For `checked` see `Snapshot`. A private name begins with
         `title`, by default with the function's own name.
         """
@@ -158,7 +154,6 @@ class Registration:
         """
         self._wrap = wrap
         self._kind = kind
-        self._is_lasting = is_lasting
         self._captured = captured
         self._code = code
         self._checked = checked
@@ -166,7 +161,6 @@ class Registration:
         """The versions with further code."""
         self.result_code: set[Any] = set()
         """The program's functions and classes that its results may contain."""
-        self._name = ""
         self._recursive_name = ""
         """The name of a function that refers to itself. Its code contains the name, so that has no hash."""
         self._message: cb.Function | None = None
@@ -174,24 +168,34 @@ class Registration:
         self._large: list[Piece] = []
         self._calls_with_body = 0
         self._snapshot: Snapshot | None = None
-        self._renew_at = 0.0
-        self._renewal = 0
-        """`Renewals.number` when it was registered."""
+        self._needs: Needs = {}
+        """The shared values and unnamed functions that the message refers to."""
+        self._name = ""
+        self._holds: Sequence[Hold | None] = ()
+        self._renewal: int | None = None
+        """`Renewals.number` when the present version was registered; None before."""
         self._is_pickling = False
         self._lock = new_reentrant_lock()
 
-    def for_call(self) -> tuple[str, bytes]:
-        """Return the function's name, and its body unless it is registered. Raises as `register` does."""
-        if not self._is_due():
-            return self._name, b""
+    def for_call(self) -> CallTarget:
+        """Return the present version, with its body unless it is registered. Raises as `register` does."""
+        if self._is_registered():
+            return self._target(self._name, b"")
         with self._lock:
             if self._message is None or not self._is_current():
                 self._message = self._build()
             if not self._calls_with_body:
-                return self.register(), b""
+                return self.registered()
             self._calls_with_body -= 1
-            self._client.register_program(self._message)
-            return self._message.name, self._message.body
+            self._holds = self._upload_parts(self._message)
+            return self._target(self._message.name, self._message.body)
+
+    def _register_again(self, *held: object) -> None:
+        """Register the function for a group that has lost it. The arguments keep the values of a version."""
+        self.registered()
+
+    def _target(self, name: str, body: bytes) -> CallTarget:
+        return CallTarget(name, body, functools.partial(self._register_again, self._holds, self._needs))
 
     @property
     def snapshot(self) -> Snapshot:
@@ -221,59 +225,65 @@ class Registration:
     def version_with(self, code: ReachedCode, checked: Captured | None = None) -> Registration:
         """Return a new registration of the function, with further code. For `checked` see `Snapshot`."""
         return Registration(
-            self._client, self.function, None, self._wrap, kind=self._kind, is_lasting=self._is_lasting,
+            self._client, self.function, None, self._wrap, kind=self._kind,
             code=code, checked=checked, title=self.title,
         )  # fmt: skip
 
     def target(self, *, may_send_body: bool) -> CallTarget:
         """Return the present version. Raises as `register` does."""
-        name, body = self.for_call() if may_send_body else (self.register(), b"")
-        return CallTarget(name, body, self.register)
+        return self.for_call() if may_send_body else self.registered()
 
-    def _is_due(self) -> bool:
-        return not (
+    def _is_registered(self) -> bool:
+        return (
             self._snapshot is not None
             and self._snapshot.is_current()
-            and time.monotonic() < self._renew_at
             and self._client.router.renewals.number == self._renewal
         )
 
     def register(self) -> str:
-        """Register the function if that is due, and return its name.
+        """Register the function if that is due, and return its name. Raises as `registered` does."""
+        return self.registered().name
+
+    def registered(self) -> CallTarget:
+        """Register the function if that is due, and return that version.
 
         Raises BadMessageError, RefusedError, TimedOutError, NotRunningError.
         """
         renewals = self._client.router.renewals
         number = renewals.number
-        if not self._is_due():
-            return self._name
+        if self._is_registered():
+            return self._target(self._name, b"")
         with self._lock:
             if self._is_pickling:  # pickling the function asks for its own name
                 self._recursive_name = self._recursive_name or self._generated(os.urandom(16).hex())
-                return self._public_name or self._recursive_name
+                return CallTarget(self._public_name or self._recursive_name, b"", None)
             if self._message is None or not self._is_current():
                 self._message = self._build()
             elif self._snapshot is not None:
                 self._is_pickling = True  # this function may be one of the remote ones
                 try:
-                    for remote in self._snapshot.captured.remote:  # they expire, too
+                    for remote in self._snapshot.captured.remote:  # the group may have lost them, too
                         if remote.is_sent_by_name:
                             _ = remote.name
                 finally:
                     self._is_pickling = False
             message = self._message
-            for piece in self._large:
-                self._client.register_piece(piece)
+            holds = self._upload_parts(message)
             if message.replicas:
                 message.owner = nesting.program_of_calls() or self._client.calls.program
-            self._client.register_message(message)
-            # Another program may have replaced a public function since.
-            self._renew_at = time.monotonic() + RENEW_S if message.expires else math.inf
-            self._name, self._renewal = message.name, number
+            holds.append(self._client.register_message(message))
+            self._name, self._holds, self._renewal = message.name, holds, number
             self._calls_with_body = 0
             if self._public_name is not None:
                 renewals.by_name[message.name] = self.register
-            return self._name
+            return self._target(self._name, b"")
+
+    def _upload_parts(self, message: cb.Function) -> list[Hold | None]:
+        """Upload the source files and large variables that the store lacks, and return their holds."""
+        client = self._client
+        holds = [client.register_program(message), *map(client.register_piece, self._large)]
+        client.latest_parts = [*filter(None, holds)]
+        return holds
 
     @property
     def fingerprint(self) -> str:
@@ -293,16 +303,16 @@ class Registration:
         captured = self._captured or captured_with(self.function, self._code)
         snapshot = Snapshot(self._client, self.function, captured, self._captured or self._checked)
         met: list[Any] = []
-        is_brief = self.is_private and not self._is_lasting
-        may_split = is_brief and self._client.peer.splits_code
+        may_split = self.is_private and self._client.peer.splits_code
         large: list[Piece] | None = [] if may_split else None
         self._is_pickling = True
+        token = noted.set(needs := Needs())
         try:
             message = build_function(
                 self._wrap(self.function),
                 self.title,
                 snapshot.captured,
-                expires=is_brief,
+                expires=self.is_private,
                 large=large,
                 surroundings=self._client.environment.surroundings(),
                 code=self._code,
@@ -310,18 +320,17 @@ class Registration:
                 met=met,
             )
         finally:
+            noted.reset(token)
             self._is_pickling = False
-        message.kind, message.expires, self._large = self._kind, self.is_private, large or []
+        message.kind = self._kind
+        self._large, self._needs, self._renewal = large or [], needs, None
         message.batch_size, message.batch_wait_s, message.replicas = self._settings[:3]
         if message.replicas and (left_out := sources.current().left_out):
             _warn_once(left_out[0], len(left_out))
         body = message.body
         is_small = may_split and len(body) < BATCH_BYTES and not large
         is_small &= self._settings == NO_SETTINGS
-        self._calls_with_body, self._renew_at = (
-            CALLS_WITH_BODY if is_small and not self._recursive_name else 0,
-            0.0,
-        )
+        self._calls_with_body = CALLS_WITH_BODY if is_small and not self._recursive_name else 0
         if self.is_private:
             message.name = self._recursive_name or self._generated(hashlib.sha256(body).hexdigest())
         self._snapshot, self._captured = snapshot, None

@@ -20,6 +20,7 @@ from ray_sched.code import definitions
 from ray_sched.core.calls.call import Header, header_of
 from ray_sched.errors import InvalidArgumentError, OtherPythonError
 from ray_sched.runtime import placeholders
+from ray_sched.runtime.needs import Needs, noted
 from ray_sched.serialization import arrays
 from ray_sched.serialization.pickling import met_code, note_code
 from ray_sched.serialization.reference import CloudburstReference
@@ -57,6 +58,8 @@ class ArgumentDependencies:
     def __init__(self) -> None:
         self.futures: dict[str, Future[Any]] = {}
         """The futures among the arguments, by their names in the message."""
+        self.values: Needs = {}
+        """The shared values and unnamed functions among them."""
         self.stand_ins: dict[str, Future[Any]] = {}
         """The futures that the scheduler gets in place of some `futures`: see `KeyedCalls`."""
         self.must_wait = False
@@ -125,10 +128,11 @@ def add_arguments(
     needs.by_name &= by_name
     token, files_token = placeholders.naming.set(needs.name_of), arrays.in_arguments.set(True)
     met: list[Any] = []
-    code_token = met_code.set(met)
+    code_token, needs_token = met_code.set(met), noted.set(needs.values)
     try:
         _add_arguments(arguments, what, given, needs, shares, by_name)
     finally:
+        noted.reset(needs_token)
         met_code.reset(code_token)
         placeholders.naming.reset(token)
         arrays.in_arguments.reset(files_token)
@@ -166,6 +170,7 @@ def _add_arguments(
                 note_code(code)
             obj = argument.reference() if isinstance(argument, Future) else argument
             if type(obj) is Shared:
+                needs.values[obj.key] = obj.hold
                 obj = CloudburstReference(obj.key)
             value = None
             if shares and place not in small and place not in joined and may_be_large(obj):

@@ -19,7 +19,7 @@ from ray_sched.client.calls.pending_block import BlockMaker
 from ray_sched.client.shared_values import Shared
 from ray_sched.client.values.aliases import has_state
 from ray_sched.code import definitions
-from ray_sched.code.captured import CONSTANTS, is_code
+from ray_sched.code.captured import CONSTANTS, HasFunction, is_code
 from ray_sched.code.contents import Contents
 from ray_sched.core.values.references import may_refer
 from ray_sched.runtime.placeholders import using
@@ -70,8 +70,8 @@ class _Pickler(ItemPickler):
 
     def reduce_object(self, obj: Any) -> Any:
         is_stored = type(obj) is CloudburstReference and definitions.in_stored_value(obj.key)
-        if is_stored or type(obj) is Shared:
-            raise ValueError("the call may need the definitions of a shared or stored value")
+        if is_stored or type(obj) is Shared or isinstance(obj, HasFunction):
+            raise ValueError("the call may need a value in the store, or its definitions")
         return super().reduce_object(obj)
 
     def reduce_code(self, obj: Any) -> Any:
@@ -92,12 +92,12 @@ class ItemPacker:
     def __init__(self, blocks: BlockMaker, share: Share, *, is_passive: bool) -> None:
         self._pack_alone = blocks.pack
         self._include = blocks.include
+        self._need = blocks.need
         self._share = share
         self._is_passive = is_passive
         self._compared_arrays: dict[int, Any] | None = {} if is_passive else None
         self._reset()
-        self._uploads: list[Shared[Any] | None] = []
-        """They are removed from the store after the map."""
+        self._uploads = 0
         self._latest_large: Memo = {}
         self._large_items = 0
         self._misses = self._pause = 0
@@ -187,10 +187,11 @@ class ItemPacker:
 
     def _upload(self, value: Any) -> bytes:
         """Upload a value, and return the opcodes that push it; b"" if it has to stay in the items."""
-        if len(self._uploads) >= MAX_UPLOADS:
+        if self._uploads >= MAX_UPLOADS:
             return b""
-        self._uploads.append(shared := self._share(value))
-        return shared.opcodes() if shared else b""
+        self._uploads += 1
+        shared = self._share(value)
+        return shared.opcodes() if shared and self._need({shared.key: shared.hold}) else b""
 
     def _has_found_repeated(self) -> bool:
         """Look for an object that the latest pickle has in common with the large one before it."""
@@ -198,7 +199,7 @@ class ItemPacker:
         is_due = self._large_items >= ITEMS_BEFORE_UPLOAD and self._large_items.bit_count() == 1
         is_next = (self._large_items + 1).bit_count() == 1
         before, self._latest_large = self._latest_large, self._pickler.memo.copy() if is_next else {}
-        if not is_due or len(self._uploads) >= MAX_UPLOADS:
+        if not is_due or self._uploads >= MAX_UPLOADS:
             return False
         memo = self._pickler.memo.copy()
         common = sorted(memo[key] for key in (memo.keys() & before.keys()) - self._pickler.common.keys())

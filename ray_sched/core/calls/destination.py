@@ -10,10 +10,7 @@ ONCE: Final = "ray_sched/once/"
 """Prefix of the store keys of results that several callers share."""
 
 SHARED_VALUES: Final = "ray_sched/shared/"
-"""Prefix of the store keys of `Client.share`. The program, a number and a hash follow, separated by slashes.
-
-Removing a store key that ends with a slash removes all below it. Any write renews the time to live.
-"""
+"""Prefix of the store keys of `Client.share`. The program, a number and a hash follow, with slashes."""
 NO_COPY: Final = "no-copy/"
 """Precedes the hash in the store key of a value that was shared with `copy=False`."""
 GIVEN: Final = "ray_sched/given/"

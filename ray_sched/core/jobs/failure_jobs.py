@@ -22,6 +22,7 @@ _BYTES, _CALL_AND_STOP = b"B", b"\x85R."
 def failure_job(failed: Row, handler: pb.FailureHandler) -> Row:
     """Return the SQLite row of the handler job. If a job fails again after a retry, the id differs."""
     header = pb.CallHeader(name=handler.function, options=handler.options)
+    header.needs.extend(pb.CallHeader.FromString(failed.header).needs)  # in old rows, they have the handler
     for name in _NOT_INHERITED:
         header.options.ClearField(name)
     header.options.detached = True

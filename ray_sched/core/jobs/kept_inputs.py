@@ -1,6 +1,6 @@
 """Persists a job's inputs in its SQLite row: the ids of the calls that it depends on, and their results.
 
-A small result is in the row itself. A large one is copied to the store, which keeps it for the job's program.
+A small result is in the row itself. A large one is copied to the store, which keeps it for the job.
 Without `kvs.path` it is copied only if the job fails, so that the job can be run again. An input is held
 until the job's last commit, so that the journal has it while the row may lack it.
 
@@ -14,7 +14,6 @@ from collections.abc import Callable
 from itertools import islice
 
 from ray_sched.core.calls.call import Call, Holder, Result, header_of
-from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.states import SUCCEEDED
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.values.inputs import STAND_IN
@@ -24,20 +23,11 @@ from ray_sched.wire import cloudburst_pb2 as cb
 
 
 class KeptInputs:
-    """Collects the results of each job's inputs, for its row.
+    """Collects the results of each job's inputs, for its row. `recall` is `Ledger.recall_input`."""
 
-    `use` is `Ledger.use`, and `recall` is `Ledger.recall_input`.
-    """
-
-    def __init__(
-        self,
-        owner: CallOwner,
-        use: Callable[[str, str, float], None],
-        recall: Callable[[str, bool, float], Call | None],
-    ) -> None:
+    def __init__(self, owner: CallOwner, recall: Callable[[str, bool, float], Call | None]) -> None:
         self._recall = recall
         self._owner = owner
-        self._use = use
         self._answers: dict[Call, dict[str, bytes]] = {}
         """The results of each job's inputs, by their ids. A result that is not there yet is empty."""
         self._awaiting: dict[str, dict[Call, None]] = {}
@@ -68,7 +58,7 @@ class KeptInputs:
         for id in missing:
             source = self._owner.table.calls.get(id)
             if source is not None and source.has_succeeded:
-                answers[id] = self._lasting(source, program_of(job.id), now)
+                answers[id] = self._lasting(source)
                 has_grown |= bool(answers[id])
                 self._hold(job, source)
                 self._copy(job, source, now)
@@ -113,17 +103,23 @@ class KeptInputs:
         """Check up to `most` of the `due` jobs, and return those whose rows have to be written again."""
         return [job for job in [*islice(self.due, most)] if self.update(job, now)]
 
-    def _lasting(self, source: Call, program: str, now: float) -> bytes:
+    def _lasting(self, source: Call) -> bytes:
         """Return an input's result in a form that survives node failure; empty until a blob is stored."""
         answer = source.answer
         if answer_forms.is_blob(answer):
             if (blob := self._owner.blobs.of.get(source)) is None or not blob.key:
                 return b""
-            self._use(program, blob.key, now)
             return answer_forms.of_blob(cb.BlobRef(name=blob.name, size=blob.size, key=blob.key))
-        if key := answer_forms.stored_key(answer):
-            self._use(program, key, now)
         return answer
+
+    def keys_of(self, job: Call) -> list[str]:
+        """Return the store keys at which a job's row expects its inputs."""
+        return [*filter(None, map(_key_in, self._answers[job].values()))] if job in self._answers else []
+
+    def refusal(self, job: Call) -> str:
+        """Return why the store has refused a large input of a job; "" if it has refused none."""
+        blobs = filter(None, map(self._owner.blobs.of.get, self._held.get(job, ())))
+        return next((blob.error for blob in blobs if blob.error), "")
 
     def serialized(self, job: Call) -> bytes:
         return cb.Arguments(inputs=self._answers[job]).SerializeToString() if job in self._answers else b""
@@ -160,3 +156,9 @@ class KeptInputs:
         self._answers[job] = answers
         owner.table.set_inputs([job], [tuple(sorted(answers))], now)
         owner.inputs.take(job)
+
+
+def _key_in(answer: bytes) -> str:
+    if answer_forms.is_blob(answer):
+        return answer_forms.blob_in(answer).key
+    return answer_forms.stored_key(answer) or ""

@@ -5,6 +5,7 @@
 - A call's end is written with its result, or after that is in the store (see `core/values/results.py`). The
   call stays in the table until its end is committed.
 - The jobs that need its result get it in the same commit, up to a slice of them. So its row may expire first.
+- With `kvs.path`, a new job is confirmed when the store has those of its inputs that exist (`is_copying`).
 - With `kvs.path`, a run must not be sent before the commit that has its call as running (`gates`).
 - If that commit fails, the runs are withdrawn, and the calls whose clients have no reply yet are refused.
 - A job that is not due soon is *shelved*: it is only a row. It is loaded when it is nearly due, and for a
@@ -18,7 +19,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence
-from itertools import filterfalse, islice
+from itertools import filterfalse, islice, repeat
 from typing import Final
 
 from ray_sched.config import Config
@@ -55,8 +56,8 @@ from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.limits.limits import PAUSE_PREFIX, LimitSettings, Start
 from ray_sched.core.slices import SLICE, Work, in_slices
 from ray_sched.core.values import idempotency_keys
-from ray_sched.core.values.blob_names import STORED_S
-from ray_sched.errors import RaySchedError
+from ray_sched.core.values.needs import needs_of
+from ray_sched.errors import KvsError, RaySchedError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -74,8 +75,6 @@ RECALLED_S: Final = 5.0
 """Time for which an ended call stays in memory after it was read."""
 NO_DISK_S: Final = 2.0
 """The backoff of a call whose start could not be written."""
-TABLE: Final = "the table of calls"
-"""The pseudo program id under which `Ledger.use` protects the values of calls in memory."""
 INTERRUPTED: Final = "the group stopped while this call was running"
 _KINDS: Final = {states.SUCCEEDED: pb.Outcome.DONE, states.CANCELLED: pb.Outcome.CANCELLED}
 
@@ -103,7 +102,7 @@ class Ledger:
         self._table = owner.table
         self._keys = owner.results.keys
         self._states = self.durability.states
-        self._inputs = KeptInputs(owner, self.use, self.recall_input)
+        self._inputs = KeptInputs(owner, self.recall_input)
         self._only_keys: set[Call] = set()
         """The tracked calls that are not jobs, and have a row only for their idempotency keys."""
         self._in_flight = Commit()
@@ -123,23 +122,6 @@ class Ledger:
         return now + self.owner.sessions.unix_offset_s
 
     # --- from the table to the disk ---
-
-    def use(self, program: str, key: str, now: float) -> None:
-        """Let the store keep a store key for as long as the jobs and schedules of a program need it."""
-        self.changes.uses[key, program] = self.unix_s(now)
-
-    def use_old_values(self, now: float) -> None:
-        """Let the store keep the large results and arguments of old calls beyond their expiry, for a while.
-
-        Young calls are left out, because a use also delays the removal of a value.
-        """
-        old = now - STORED_S / 2
-        keys = [blob.key for call, blob in self.owner.blobs.of.items() if call.came_at < old and blob.key]
-        keys += [
-            key for call, given in self.owner.given.of.items() if call.came_at < old for key in given.keys
-        ]
-        for key in keys:
-            self.use(TABLE, key, now)
 
     @property
     def has_changes(self) -> bool:
@@ -238,8 +220,9 @@ class Ledger:
         commit.rows = [*self._rows_in_flight.values()]
         self.owner.given.follow_table(now)
         for call, row in self._rows_in_flight.items():
-            for key in self.owner.given.keys_of(call):
-                commit.given[key, row.id] = bool(row.arguments)
+            if not row.ended_at or (row.is_job and row.state == states.FAILED):
+                keys = needs_of(call.header).union(self.owner.given.keys_of(call), self._inputs.keys_of(call))
+                commit.uses += zip(repeat(row.id), keys)
             if row.state == states.FAILED and row.is_job and call.header.options.on_failure.function:
                 commit.after_failures[row.id] = call.header.options.on_failure
         self.number += 1
@@ -290,13 +273,43 @@ class Ledger:
         self._rows_in_flight = {}
         self.take_back(now)
         for call in sorted(self.unconfirmed, key=lambda call: call.id):
-            if not isinstance(call.state, (Ended, Forgotten)):
-                self.owner.interrupt(
-                    call, pb.Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now
-                )
-            self.owner.results.answer_unwritten(call, now)  # after a restart, no reply carries the refusal
-            self._forget(call, now)
-            self.changes.removed.add(call.id)  # in case only the sync has failed
+            self._refuse(call, error, now)
+
+    def _refuse(self, call: Call, error: RaySchedError, now: float) -> None:
+        """End a call whose client has no reply yet, and remove its row."""
+        if not isinstance(call.state, (Ended, Forgotten)):
+            answer = failure(str(error), code_of(error))
+            self.owner.interrupt(call, pb.Outcome.NOT_RUN, str(error), answer, now)
+        self.owner.results.answer_unwritten(call, now)  # after a restart, no reply carries the refusal
+        self._forget(call, now)
+        self.changes.removed.add(call.id)  # its commit may have worked, or only the sync has failed
+
+    def is_copying(self, job: Call, now: float) -> bool:
+        """Return whether the store still has to get a large result that a pending job has as an input."""
+        self.note_changes(now)
+        if job.is_over or job not in self._states:
+            return False
+        if self._inputs.update(job, now):
+            self._note(job, now)
+        return job in self._inputs.copying or (self._is_running(job) and bool(self._inputs.refusal(job)))
+
+    def refuse_unless_whole(self, job: Call, now: float) -> RaySchedError | None:
+        """Refuse a new job if the store has refused one of its inputs, and return that error."""
+        if job.is_over or job not in self._states or not (reason := self._inputs.refusal(job)):
+            return None
+        self._refuse(job, error := KvsError(f"an input of this job cannot be persisted: {reason}"), now)
+        return error
+
+    def _is_running(self, call: Call) -> bool:
+        return self.owner.dag_runs.phase_of(call) == SENT
+
+    def count_copying(self, now: float) -> int:
+        """Return how many jobs have a large input that is on its way to the store, or has just ended."""
+        self.note_changes(now)
+        self._inputs.poll()
+        for job in self._inputs.grown(now):
+            self._note(job, now)
+        return len(self._inputs.copying)
 
     def _is_in_window(self, start: Start, now: float) -> bool:
         return self.unix_s(now) < start.at + self.owner.rules.limits[start.limit].settings.window_s

@@ -91,10 +91,8 @@ class Commit:
     """
     schedules: dict[str, ScheduleRow | None] = field(default_factory=dict)
     """The changed schedules by name; None for one that is removed."""
-    uses: dict[tuple[str, str], float] = field(default_factory=dict)
-    """When a program has said that it needs a store key, by store key and program."""
-    given: dict[tuple[str, str], bool] = field(default_factory=dict)
-    """Whether a row still needs a large argument in the store, by store key and row id."""
+    uses: list[tuple[str, str]] = field(default_factory=list)
+    """The store keys that `rows` need, each after the row's id. A row's end releases them."""
     limits: dict[str, LimitSettings | None] = field(default_factory=dict)
     """The changed limits and pauses by name; None for a pause that has ended."""
     starts: list[Start] = field(default_factory=list)
@@ -110,7 +108,6 @@ class Commit:
         self.starts[:0] = earlier.starts
         self.limits = earlier.limits | self.limits
         self.schedules = earlier.schedules | self.schedules
-        self.uses = earlier.uses | self.uses
 
 
 class Rows(Protocol):

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ray_sched.core.calls.call import Call, Header, Holder
-from ray_sched.core.calls.destination import GIVEN
+from ray_sched.core.calls.destination import GIVEN, SHARED_VALUES
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.programs import GONE_S
 from ray_sched.core.calls.table import CallTable
@@ -43,6 +43,8 @@ class Given:
     """The store keys of the arguments that are in the store."""
     in_program: bool
     """True if some arguments are only in files of the program."""
+    shared_keys: frozenset[str] = frozenset()
+    """The store keys of the arguments that other calls may have, too."""
     has_missed: set[str] = field(default_factory=set)
     """The ids of the call, or of its steps, that have failed once to read the arguments."""
     is_bypassed: bool = False
@@ -58,7 +60,8 @@ def given_in(header: Header, arguments: bytes) -> Given | None:
         ]
     named = [value.blob.key for value in values] + [part.key for value in values for part in value.parts]
     keys = frozenset(key for key in named if key.startswith(GIVEN))
-    return Given(keys, not all(value.blob.key for value in values)) if values else None
+    shared_keys = frozenset(key for key in named if key.startswith(SHARED_VALUES))
+    return Given(keys, not all(value.blob.key for value in values), shared_keys) if values else None
 
 
 def _may_keep_files(header: Header, before: Given | None) -> bool:

@@ -15,7 +15,7 @@ The machine counts as failed, but it may come back and try the write.
 COPY: Final = ".copy"
 """Suffix of the name of a blob's copy."""
 STORED_S: Final = 30 * 86_400
-"""The store removes a blob after this time, unless a call holds it: see `Ledger.use_old_values`."""
+"""The store removes a blob after this time, unless a call holds it: see `ingress/call_holds.py`."""
 
 
 def overwritten(result_key: str) -> str:

@@ -21,7 +21,13 @@ from ray_sched.basics.sleeping import sleep
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.runs.events import Fail, TriggerArrived
 from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunRequest, Sink
-from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, RaySchedError, TimedOutError
+from ray_sched.errors import (
+    BadMessageError,
+    KvsError,
+    NoResourcesError,
+    RaySchedError,
+    may_pass,
+)
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.io.reports import Reports
 from ray_sched.journal.record_file import PendingRecords
@@ -228,7 +234,7 @@ class CloudburstAnswers:
                 self._journal.remove(entry)
             elif self._closing:
                 self._lose(to, failure)  # the entry stays open: the next process answers the call
-            elif isinstance(failure, TimedOutError) or type(failure) is KvsError:
+            elif may_pass(failure):
                 self._retries.append((to, key, lattice, entry, temporary))
             else:
                 self._lose(to, failure)

@@ -24,7 +24,7 @@ from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.transfers import BlobServer, Fetcher
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.values.blob_names import BLOBS, REVOKED, STORED_S
-from ray_sched.errors import KvsError, RaySchedError, TimedOutError
+from ray_sched.errors import KvsError, RaySchedError, may_pass
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.process.memory_guard import usable_memory
 from ray_sched.journal.runtime_folder import make_again, runtime_folder
@@ -220,7 +220,7 @@ class MachineBlobs:
                     self._put(write)
                     self._written.append((name, write.key))
         except (RaySchedError, MemoryError) as error:
-            if isinstance(error, TimedOutError) or type(error) is KvsError:
+            if may_pass(error):
                 return None
             return pb.KeptBlob(name=name, error=str(error) or type(error).__name__)
         except OSError:

@@ -15,6 +15,7 @@ from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.state.value_cache import ValueCache
 from ray_sched.kvs.anna_client import AnnaClient, keys_in, put_as_cloudburst
 from ray_sched.kvs.objects import payload_of, put_pieces
+from ray_sched.runtime.needs import collecting
 from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.serialization.values import PROTOCOL, loads_stored, pieces_for_all
 from ray_sched.wire.codec import check_name
@@ -73,7 +74,9 @@ class UserLibrary:
         return self._put(check_name("a store key", ref if key is _NOT_GIVEN else key), value)
 
     def _put(self, key: str, value: Any) -> Any:
-        put_pieces(self._kvs, key, pieces_for_all(value))
+        with collecting() as needs:
+            pieces = pieces_for_all(value)
+        put_pieces(self._kvs, key, pieces, needs=needs)
         return True
 
     def read(self, key: str) -> Any:

@@ -11,9 +11,10 @@ from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import OK
 from tests.core.jobs.actions import PLAIN
 from tests.world.head import DAY, HOUR, Head
-from tests.world.messages import CLIENT, given, header, value
+from tests.world.messages import CLIENT, PEER, given, header, value
 
 
 def inputs_of_last_run(head: Head) -> dict[str, bytes]:
@@ -76,6 +77,44 @@ def test_a_large_input_of_a_job_goes_to_the_store(head: Head) -> None:
     head.lose_power(HOUR)
     key = answer_forms.blob_in(inputs_of_last_run(head)["plain"]).key
     assert key == BLOBS + "large" and head.files.jobs._read("SELECT key FROM uses") == [(key,)]
+
+
+def offer_job_with_large_input(head: Head, **options: float) -> None:
+    head.submit("plain", **PLAIN)
+    reference = cb.BlobRef(name="large", size=10**7, machines=["10.0.0.1"])
+    head.node.outcomes.end(head.node.open[0], pb.Outcome(value=answer_forms.of_blob(reference)))
+    head.later(1)
+    job = header(detached=True, has_futures=True, **options)
+    batch = pb.Batch(header=job.raw, ids=["job"], arguments=[b""], inputs=[pb.InputIds(ids=["plain"])])
+    head.replies.clear()
+    head.handler.requests.on_submit(pb.Submit(batches=[batch]).SerializeToString(), PEER, head.now)
+    head.later(1)
+    assert not head.replies
+
+
+def test_a_job_is_confirmed_when_the_store_has_its_large_input(head: Head) -> None:
+    offer_job_with_large_input(head, delay_s=HOUR)
+    assert head.handler.jobs_copying(head.now) == 1
+    head.owner.blobs.on_listed("10.0.0.1", [], [pb.KeptBlob(name="large")], head.now)
+    head.settle()
+    assert [reply.body for reply in head.replies] == [OK.body] and not head.handler.jobs_copying(head.now)
+    head.lose_power(HOUR)
+    assert answer_forms.blob_in(inputs_of_last_run(head)["plain"]).key == BLOBS + "large"
+
+
+def test_a_job_is_refused_if_the_store_refuses_its_large_input(head: Head) -> None:
+    offer_job_with_large_input(head, delay_s=HOUR)
+    head.owner.blobs.on_listed("10.0.0.1", [], [pb.KeptBlob(name="large", error="no space")], head.now)
+    head.settle()
+    [reply] = head.replies
+    assert b"an input of this job cannot be persisted: no space" in reply.body
+    head.lose_power(HOUR)
+    assert not head.jobs() and not head.running
+
+
+def test_a_job_that_ends_before_its_large_input_is_stored_is_confirmed(head: Head) -> None:
+    offer_job_with_large_input(head)
+    assert head.finish() == "job" and [reply.body for reply in head.replies] == [OK.body]
 
 
 @pytest.mark.parametrize("is_durable", [True, False])

@@ -7,19 +7,15 @@ from typing import Any
 
 import pytest
 
-from ray_sched.core.calls.destination import GIVEN, ONCE
+from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.jobs import ledger
 from ray_sched.core.jobs.input_aliases import NamedInputs
 from ray_sched.core.jobs.rows import Commit
 from ray_sched.core.slices import finish
-from ray_sched.core.values.blob_names import BLOBS, STORED_S
 from ray_sched.errors import RaySchedError
 from ray_sched.journal import journal_file
-from ray_sched.kvs.lattices import LWW
-from ray_sched.kvs.store import Store
-from ray_sched.wire import answer_forms, jobs_pb2
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import jobs_pb2
 from tests.core.jobs.actions import PLAIN
 from tests.world.head import DAY, FOR_STORE, HOUR, PROGRAM, Head
 from tests.world.messages import ADDRESS, CHAIN, CLIENT, DIAMOND, error_of, given, header, value
@@ -404,46 +400,6 @@ def test_the_oldest_waiting_job_counts_from_its_time(head: Head) -> None:
     head.later(HOUR + 100)
     status = head.handler.status(head.now)
     assert (status["waiting_jobs"], round(status["oldest_waiting_job_s"])) == (1, 100)
-
-
-def test_the_store_keeps_large_values_while_calls_hold_them(head: Head) -> None:
-    result, argument = keys = [BLOBS + "large", GIVEN + "large"]
-    store = Store(head.files.jobs.path, clock=lambda: head.unix_s)
-    for key in keys:
-        store.put(key, LWW(1, b"x"), ttl_s=STORED_S)
-    head.submit("source", **PLAIN)
-    stored = cb.Arguments(values=[cb.Value(shared="file", blob=cb.BlobRef(key=argument))]).SerializeToString()
-    head.owner.submit(header(has_files=True), ["reader"], [stored], head.now, inputs=[["source"]])
-    reference = cb.BlobRef(name="large", size=10**7, key=result)
-    head.node.outcomes.end(head.node.open[0], pb.Outcome(value=answer_forms.of_blob(reference)))
-
-    def kept_after(seconds: float) -> list[str]:
-        head.later(seconds)
-        store.expire()
-        return store.keys()
-
-    kept = [kept_after(each) for each in (1, STORED_S - HOUR, 2 * DAY)]
-    head.finish()
-    head.owner.results.depart(CLIENT, head.now)
-    kept.append(kept_after(2 * DAY))
-    store.close()
-    assert kept == [keys, keys, keys, []]
-
-
-def test_the_store_keeps_what_open_and_failed_jobs_use(head: Head) -> None:
-    store = Store(head.files.jobs.path, clock=lambda: head.unix_s)
-    store.put("code", LWW(1, b"x"), ttl_s=DAY)
-    head.ask(head.handler.jobs.on_uses, jobs_pb2.Uses(program=PROGRAM, keys=["code"]))
-    head.submit(f"{PROGRAM}-1", delay_s=3 * DAY)
-    kept = []
-    for day in range(14):
-        head.lose_power(DAY) if day < 2 else head.later(DAY)
-        if head.running:
-            head.fail()
-        store.expire()
-        kept.append(store.get("code") is not None)
-    store.close()
-    assert all(kept[:9]) and not kept[-1]
 
 
 def test_the_dag_of_a_waiting_job_is_kept_each_hour(head: Head) -> None:
