@@ -18,7 +18,7 @@ import shutil
 import time
 import zlib
 from builtins import open  # noqa: UP029 (a test with a local group may mock it)
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
@@ -161,6 +161,11 @@ class MachineCache:
             if not self._is_in_use(file):
                 total -= file.size
                 self._evict(file.path)
+
+    def remove(self, names: Iterable[str]) -> None:
+        """Evict the files of values that the store no longer has."""
+        for path in filter(None, map(self.path_of, names)):
+            self._evict(path)
 
     def _evict(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):  # another executor has evicted it

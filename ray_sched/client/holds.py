@@ -42,7 +42,7 @@ class _Stored(NamedTuple):
     """`Renewals.number` at the upload; None if that has not succeeded."""
 
 
-class Holds:
+class ClientHolds:
     """The holds of one client. Thread-safe."""
 
     def __init__(self, contact: Contact, router: Router) -> None:

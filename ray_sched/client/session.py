@@ -18,7 +18,7 @@ from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.calls.routing import Router
 from ray_sched.client.calls.submitter import ClientSide
 from ray_sched.client.future import Future
-from ray_sched.client.holds import Holds
+from ray_sched.client.holds import ClientHolds
 from ray_sched.client.options import Options
 from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.peers.contact import Contact
@@ -97,7 +97,7 @@ class Session:
 
     _kvs: KvsClient = cast(Any, OfProcess())
     router: Router = cast(Any, OfProcess())
-    holds: Holds = cast(Any, OfProcess())
+    holds: ClientHolds = cast(Any, OfProcess())
 
     def __init__(self, contact: Contact, *, timeout_s: float, shows_prints: bool) -> None:
         self._timeout_s = timeout_s
@@ -128,7 +128,7 @@ class Session:
             submit=self._submit_with,
         )
         self.router = Router(contact, client)
-        self.holds = Holds(contact, self.router)
+        self.holds = ClientHolds(contact, self.router)
         self._renewals = client.renewals
 
     @property

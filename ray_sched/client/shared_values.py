@@ -68,7 +68,7 @@ def _value_of(key: str) -> Any:
 
 
 class SharedValues:
-    """Uploads the shared values of one client. `hold` is `Holds.hold`."""
+    """Uploads the shared values of one client. `hold` is `ClientHolds.hold`."""
 
     def __init__(self, kvs: KvsClient, program: str, hold: Callable[[str, Upload], Hold]) -> None:
         self._kvs = kvs

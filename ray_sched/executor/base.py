@@ -84,15 +84,25 @@ class FunctionsUnchecked:
     names: tuple[str, ...]
 
 
+@dataclass(frozen=True)
+class FunctionsUnused:
+    """The store has removed values that these functions need, so no call has them."""
+
+    names: tuple[str, ...]
+
+
+FunctionEvent = FunctionsChanged | FunctionsUnchecked | FunctionsUnused
+
+
 class EventQueue:
     """Events that have arrived and are not handled yet. Any thread may add some."""
 
     def __init__(self) -> None:
-        self.queued: deque[Event | FunctionsChanged | FunctionsUnchecked] = deque()
+        self.queued: deque[Event | FunctionEvent] = deque()
         self.has_pins = False
         """Whether pins have arrived since this was reset."""
 
-    def add(self, event: Event | FunctionsChanged | FunctionsUnchecked) -> None:
+    def add(self, event: Event | FunctionEvent) -> None:
         self.queued.append(event)
         if isinstance(event, PinArrived):
             self.has_pins = True

@@ -15,7 +15,7 @@ from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.runs.events import Event
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
-from ray_sched.executor.base import ExecutorBase, FunctionsChanged, FunctionsUnchecked
+from ray_sched.executor.base import ExecutorBase, FunctionEvent
 from ray_sched.executor.cloudburst.cloudburst_answers import CloudburstAnswers
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
@@ -189,7 +189,7 @@ class Components(ExecutorBase):
             self, self.objects, self.cache, self.blobs, self.functions, self.missing_keys
         )
 
-    def post(self, event: Event | FunctionsChanged | FunctionsUnchecked) -> None:
+    def post(self, event: Event | FunctionEvent) -> None:
         """Add an event, and wake the thread that waits for messages. Any thread may call this."""
         self.events.add(event)
         self.receiver.wake()

@@ -220,7 +220,10 @@ class KvsClient:
 
     def existing(self, keys: Iterable[str]) -> list[str]:
         """Return the keys that exist. The embedded store neither reads nor sends their values."""
-        return self._wait(self._submit(self._find(Operation.find(keys))))
+        return self._wait(self.existing_future(keys))
+
+    def existing_future(self, keys: Iterable[str]) -> Future[list[str]]:
+        return self._submit(self._find(Operation.find(keys)))
 
     def put(self, key: str, lattice: Lattice) -> None:
         """Merge a lattice into the key's value."""

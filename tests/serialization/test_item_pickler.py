@@ -52,7 +52,7 @@ Row = collections.namedtuple("Row", "content")
 
 
 def test_bytes_in_an_item_may_look_like_the_use_of_a_definition():
-    blocks = BlockMaker(pytest.fail, pytest.fail, pytest.fail, lambda code: True)
+    blocks = BlockMaker(pytest.fail, pytest.fail, pytest.fail, lambda code: True, pytest.fail)
     packer = ItemPacker(blocks, lambda value: None, is_passive=True)
     for item in Row(b""), Row(pickle.BINGET + b"\0"):
         assert from_value(cb.Arguments.FromString(packer.pack([item])).values[0]) == item

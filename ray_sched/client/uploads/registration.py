@@ -33,7 +33,7 @@ from ray_sched.code.function_code import build_function, check_callable
 from ray_sched.code.large_variables import Piece
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
-from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.catalog.registry import FUNCTIONS, GENERATED_MARK
 from ray_sched.runtime import nesting, program_warnings
 from ray_sched.runtime.needs import Hold, Needs, noted
 from ray_sched.runtime.served import Served
@@ -281,6 +281,12 @@ class Registration:
     def _upload_parts(self, message: cb.Function) -> list[Hold | None]:
         """Upload the source files and large variables that the store lacks, and return their holds."""
         client = self._client
+        keys = {FUNCTIONS + name for name in (message.program, *(piece.name for piece in self._large))}
+        # The other parts of earlier versions are dropped first, because the new ones may need their space.
+        client.latest_parts = [
+            hold for hold in (*client.latest_parts, *self._holds) if hold and hold.key in keys
+        ]
+        self._holds = ()
         holds = [client.register_program(message), *map(client.register_piece, self._large)]
         client.latest_parts = [*filter(None, holds)]
         return holds

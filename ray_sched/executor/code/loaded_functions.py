@@ -97,6 +97,8 @@ class LoadedFunction:
     """Those of the program's modules. Other functions of the program may have other values."""
     data_bytes: int = 0
     """The size of its large variables, which are not in `body`."""
+    needs: Sequence[str] = ()
+    """The store keys of its large variables and shared values, as in its `Value`."""
     is_usual: bool = False
     is_cloudburst: bool = False
     """Whether a Cloudburst client has registered it."""
@@ -138,8 +140,8 @@ class LoadedFunction:
 class Functions:
     """Loads functions from the key-value store.
 
-    Only the thread that holds the executor's lock may use it, except for `names`, `is_stale` and
-    `loading_since`.
+    Only the thread that holds the executor's lock may use it, except for `names`, `needs`, `is_stale`
+    and `loading_since`.
     """
 
     def __init__(
@@ -177,6 +179,17 @@ class Functions:
         """Return the functions that were loaded from the store."""
         pinned = [name for name, loaded in self._pinned.copy().items() if loaded.code != LAST_CODE]
         return [*pinned, *self._others.copy()]
+
+    def needs(self) -> dict[str, Sequence[str]]:
+        """Return the `needs` of the unnamed functions without a pin that have any."""
+        return {
+            name: each.needs for name, each in self._others.copy().items() if each.needs and is_private(name)
+        }
+
+    def remove(self, names: Iterable[str]) -> None:
+        """Free functions without a pin."""
+        if [name for name in names if self._others.pop(name, None)]:
+            self._collect([COLLECTED_BYTES])
 
     def is_stale(self, name: str, body: bytes) -> bool:
         """Return whether the function is loaded with a different body."""
@@ -523,6 +536,7 @@ class Functions:
             library=library,
             variables=variables,
             data_bytes=value.data_bytes,
+            needs=value.needs[:],
             is_usual=not hasattr(call, "is_async"),
             is_cloudburst=is_cloudburst,
             is_stateless=is_cloudburst and _keeps_no_state(made),

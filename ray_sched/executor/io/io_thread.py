@@ -15,9 +15,10 @@ from typing import Any, Final
 
 from ray_sched.blobs.kept_mappings import kept_mappings
 from ray_sched.blobs.shared_files import remove_spare
+from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.catalog.registry import FUNCTIONS, is_named_by_content
 from ray_sched.core.executors.cached_keys import CACHED_KEYS
-from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked
+from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked, FunctionsUnused
 from ray_sched.executor.parts import LINGER_MS, Components
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.time_limits import TimeLimits
@@ -97,6 +98,7 @@ class IoThread:
                 if now >= next_reload:
                     next_reload = now + constants.reload_period_s
                     self._find_changed_functions(now)
+                    self._free_removed_values()
                 if now >= next_identity and (sharing := parts.reports.sharing) is not None:
                     next_identity = now + (constants.reload_period_s if sharing.store.identity else 0.0)
                     self._read_store_identity()
@@ -178,6 +180,23 @@ class IoThread:
 
         if names:
             parts.kvs.get_changed_future(known).add_done_callback(on_read)
+
+    def _free_removed_values(self) -> None:
+        """Free what this executor keeps of the values that have lost their last holder."""
+        parts = self._parts
+        needs = parts.functions.needs()
+        cached = [key for key in self._cached_keys if key.startswith(SHARED_VALUES)]
+        keys = parts.objects.store_keys().union(cached, *needs.values())
+
+        def on_read(read: Future[list[str]]) -> None:
+            if read.exception() is None and (gone := keys.difference(read.result())):
+                parts.objects.remove(gone)
+                parts.blobs.cache.remove(gone.intersection(cached))
+                if names := [name for name in needs if not gone.isdisjoint(needs[name])]:
+                    parts.post(FunctionsUnused(tuple(names)))
+
+        if keys and parts.config.store_has_holders:
+            parts.kvs.existing_future(keys).add_done_callback(on_read)
 
     def _give_up_loading(self) -> None:
         parts, pin = self._parts, self._run_thread.loading

@@ -40,7 +40,7 @@ from ray_sched.core.runs.requests import RunRequest, names_of
 from ray_sched.core.runs.sharing import SchedulerTurns
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
-from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked
+from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked, FunctionsUnused
 from ray_sched.executor.code.loaded_functions import LoadError
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
@@ -279,6 +279,8 @@ class RunThread:
                 self._ready.append(event)
             elif isinstance(event, FunctionsChanged):
                 self._reload(event.names)
+            elif isinstance(event, FunctionsUnused):
+                self._parts.functions.remove(event.names)
             elif isinstance(event, FunctionsUnchecked):
                 self._parts.functions.check_at_next_call(event.names)
             else:

@@ -12,7 +12,7 @@ import threading
 import time
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -86,6 +86,16 @@ class LoadedObjects:
             for (key, program), loaded in before:
                 if now - loaded.used_at > IDLE_S or (program is not None and program() is None):
                     del self._objects[key, program]
+
+    def store_keys(self) -> set[str]:
+        return {key for key, _ in self._objects.copy()}
+
+    def remove(self, keys: Container[str]) -> None:
+        """Free the objects of values that the store no longer has."""
+        with self._lock:
+            places = [place for place in self._objects if place[0] in keys]
+            removed = [*map(self._objects.pop, places)]
+        del removed  # no destructor runs under the lock
 
     def _place_of(self, key: str) -> tuple[str, weakref.ref[Any] | None]:
         if (code := unpickling.running()) is not None and (
