@@ -4,16 +4,41 @@ from __future__ import annotations
 
 import os
 import stat
+import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+import pytest
 
 UNSHARE: Final = ("unshare",) if os.geteuid() == 0 else ("unshare", "--map-root-user")
 """Root needs no user namespace."""
 CONTAINER: Final = [*UNSHARE, "--mount", "--net", "--pid", "--fork", "--mount-proc"]
 ELSEWHERE: Final = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh"]
 """Runs a command with its own shared memory, as on another machine."""
+
+
+def with_small_disk(folder: Path | str, size: str) -> list[str]:
+    """Return the start of a command that has an empty disk at a folder, or skip the test."""
+    command = [
+        *UNSHARE,
+        "--mount",
+        "sh",
+        "-ec",
+        f'mount -t tmpfs -o size={size} tmpfs "$0"; exec "$@"',
+        str(folder),
+    ]
+    if subprocess.run([*command, "true"], check=False, capture_output=True).returncode:
+        pytest.skip("this system does not let its users mount a disk")
+    return command
+
+
+def fill(path: Path) -> None:
+    """Extend a file until its disk is full."""
+    with path.open("ab", buffering=0) as file, suppress(OSError):
+        while True:
+            file.write(bytes(4096))
 
 
 def keep_clone_readable() -> None:

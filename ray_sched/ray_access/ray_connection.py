@@ -134,10 +134,11 @@ def _create_token(path: Path) -> None:
 
 def write_once(path: Path, text: str) -> None:
     """Create a file that only this user can read, unless it exists."""
-    with tempfile.NamedTemporaryFile("w", dir=path.parent) as draft:
-        draft.write(text)
-        draft.flush()
-        os.fsync(draft.fileno())
-        with contextlib.suppress(FileExistsError):
-            os.link(draft.name, path)
+    if not path.exists():  # an existing file needs no space on the disk
+        with tempfile.NamedTemporaryFile("w", dir=path.parent) as draft:
+            draft.write(text)
+            draft.flush()
+            os.fsync(draft.fileno())
+            with contextlib.suppress(FileExistsError):
+                os.link(draft.name, path)
     path.chmod(0o600)

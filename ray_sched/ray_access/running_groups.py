@@ -7,13 +7,13 @@ the supervisor left behind. Containers and machines may share the folder. They l
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import json
 import os
 import pwd
 import shutil
 import socket
-import tempfile
 import time
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
@@ -26,6 +26,10 @@ from ray_sched.ray_access import processes
 
 RAY_TIMEOUT_S: Final = 5.0
 """Time that the head of a Ray cluster has to accept a connection."""
+RESERVE_BYTES: Final = 1 << 18
+"""The disk space that the state folder keeps for the files of groups, so that they start on a full disk."""
+_RESERVE: Final = ".reserve"
+_RESERVE_STEP_BYTES: Final = 1 << 12
 
 
 @dataclass(frozen=True)
@@ -112,22 +116,30 @@ def accepts(address: str, timeout_s: float) -> bool:
 def state_folder() -> Path:
     """Return the folder for the files of groups: RAY_SCHED_STATE_DIR, else ~/.local/state/ray_sched.
 
-    It is the same for all processes of a user, also for those that cron, sudo or systemd starts. Raises
-    ConfigError if RAY_SCHED_STATE_DIR cannot be used.
+    A user without a writable home folder gets the runtime folder, which is temporary. Raises ConfigError if
+    RAY_SCHED_STATE_DIR cannot be used.
     """
+    return _persistent_folder() or runtime_folder("")
+
+
+def _persistent_folder() -> Path | None:
     if configured := os.environ.get("RAY_SCHED_STATE_DIR"):
-        path = Path(configured)
-        with contextlib.suppress(OSError):
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if not os.access(path, os.W_OK | os.X_OK):
+        if not _create_writable(Path(configured)):
             raise ConfigError(f"RAY_SCHED_STATE_DIR: cannot write to the folder {configured}")
-        return path
-    try:
-        path = Path(pwd.getpwuid(os.getuid()).pw_dir, ".local", "state", "ray_sched")
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    except (KeyError, OSError):  # some containers run as a user without a name, or without a home folder
-        return runtime_folder("")
-    return path if os.access(path, os.W_OK) else runtime_folder("")
+        return Path(configured)
+    homes = [os.environ.get("HOME", "")]
+    with contextlib.suppress(KeyError):  # a container's user may have no entry
+        # The entry comes first, because cron, sudo and systemd may set another HOME than a login.
+        homes.insert(0, pwd.getpwuid(os.getuid()).pw_dir)
+    folders = [Path(home, ".local", "state", "ray_sched") for home in homes if os.path.isabs(home)]
+    return next(filter(_create_writable, folders), None)
+
+
+def _create_writable(folder: Path) -> bool:
+    """Create a folder if it is missing, and return whether this user can write to it."""
+    with contextlib.suppress(OSError):
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return os.access(folder, os.W_OK | os.X_OK)
 
 
 def log_file(host: str) -> Path:
@@ -143,9 +155,14 @@ def store_file(name: str, host: str) -> Path:
     """
     from ray_sched.kvs.sqlite_connections import is_open
 
-    file = state_folder().absolute() / "stores" / f"{name}.db"
+    if (folder := _persistent_folder()) is None:
+        raise ConfigError(
+            "cannot keep a persistent store, because this user has no writable home folder; set HOME or "
+            "RAY_SCHED_STATE_DIR, or pass --kvs-path FILE or --temporary"
+        )
+    file = folder.absolute() / "stores" / f"{name}.db"
     own = file.with_name(f"{name}@{processes.machine_id()}.db")
-    entry = _read(state_folder() / f"{host}.json")
+    entry = _read(folder / f"{host}.json")
     try:
         file.parent.mkdir(mode=0o700, exist_ok=True)
         is_taken = entry is not None and entry.is_elsewhere and is_open(str(file))
@@ -157,7 +174,11 @@ def store_file(name: str, host: str) -> Path:
 
 
 def claim(entry: RunningGroup) -> None:
-    """Write the group's file. Raises AlreadyRunningError if a group runs or starts on this host."""
+    """Write the group's file.
+
+    Raises AlreadyRunningError if a group runs or starts on this host, and ConfigError.
+    """
+    _fill_reserve()
     draft = _write_draft(entry)
     try:
         while True:
@@ -182,13 +203,13 @@ def claim(entry: RunningGroup) -> None:
 def set_ray_address(entry: RunningGroup, ray_address: str) -> None:
     """Write the Ray cluster to which this process has connected."""
     needs_token = os.environ.get("RAY_AUTH_MODE") == "token"
-    _write_draft(replace(entry, ray_address=ray_address, needs_token=needs_token)).replace(_file(entry.host))
+    _overwrite(replace(entry, ray_address=ray_address, needs_token=needs_token))
 
 
 def detach(entry: RunningGroup) -> RunningGroup:
     """Write that the group runs without the process that started it, in an existing Ray cluster."""
     detached = replace(entry, pid=0, pid_started=int(time.time()), machine="")
-    _write_draft(detached).replace(_file(entry.host))
+    _overwrite(detached)
     return detached
 
 
@@ -197,6 +218,7 @@ def forget(entry: RunningGroup) -> None:
     current = _read(_file(entry.host))
     if current is not None and (current.mark == entry.mark if entry.pid else current == entry):
         _file(entry.host).unlink(missing_ok=True)
+        _fill_reserve()
 
 
 def find(host: str) -> RunningGroup | None:
@@ -251,13 +273,40 @@ def _file(host: str) -> Path:
     return own if own.exists() or (entry is not None and entry.is_elsewhere) else file
 
 
+def _overwrite(entry: RunningGroup) -> None:
+    _write_draft(entry).replace(_file(entry.host))
+    _fill_reserve()
+
+
 def _write_draft(entry: RunningGroup) -> Path:
-    """Write an entry to a new file that only this user can read."""
-    with tempfile.NamedTemporaryFile(
-        "w", prefix=f".{entry.host}.", dir=state_folder(), delete=False
-    ) as draft:
-        json.dump(asdict(entry), draft)
-    return Path(draft.name)
+    """Write an entry to a new file that only this user can read. Raises ConfigError."""
+    folder = state_folder()
+    draft = folder / f".{entry.host}.{os.urandom(8).hex()}"
+    while True:
+        try:
+            draft.touch(0o600)
+            draft.write_text(json.dumps(asdict(entry)))
+            return draft
+        except OSError as error:
+            draft.unlink(missing_ok=True)
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not _shrink_reserve():
+                raise ConfigError(f"cannot write to the state folder {folder}: {error.strerror}") from None
+
+
+def _fill_reserve() -> None:
+    """Extend the reserve to `RESERVE_BYTES`, as far as the disk has space."""
+    with contextlib.suppress(OSError), (state_folder() / _RESERVE).open("ab", buffering=0) as file:
+        file.write(os.urandom(max(0, RESERVE_BYTES - file.tell())))  # a file system may compress zeros
+
+
+def _shrink_reserve() -> bool:
+    """Free a small part of the reserve, because a log may take what is left over. False if there is none."""
+    reserve = state_folder() / _RESERVE
+    with contextlib.suppress(OSError):
+        if size := reserve.stat().st_size:
+            os.truncate(reserve, max(0, size - _RESERVE_STEP_BYTES))
+            return True
+    return False
 
 
 def _read(file: Path) -> RunningGroup | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -19,7 +19,7 @@ from ray_sched.kvs.objects import payload_of
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import DiskFullError, StoreFile, reserve_space_to_open
-from tests.namespaces import UNSHARE
+from tests.namespaces import UNSHARE, fill
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -120,12 +120,6 @@ def put_until_full(client: KvsClient, size: int) -> dict[str, bytes]:
             assert all(client.get_bytes(key) == value for key, value in accepted.items())
             return accepted
         accepted[key] = value
-
-
-def fill(path: Path) -> None:
-    with path.open("ab", buffering=0) as file, suppress(OSError):
-        while True:
-            file.write(bytes(4096))
 
 
 if __name__ == "__main__":

@@ -7,6 +7,8 @@ import json
 import os
 import pwd
 import socket
+import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,8 +16,9 @@ import pytest
 
 from ray_sched.errors import AlreadyRunningError, ConfigError, NotRunningError
 from ray_sched.journal.runtime_folder import runtime_folder
-from ray_sched.ray_access import processes, running_groups
+from ray_sched.ray_access import processes, ray_connection, running_groups
 from ray_sched.ray_access.running_groups import RunningGroup
+from tests.namespaces import fill, with_small_disk
 
 HOST = "127.0.5.70"
 OWN = RunningGroup(HOST, "one", "", os.getpid(), processes.start_time(os.getpid()))
@@ -154,7 +157,22 @@ def test_a_user_without_a_home_folder_has_a_folder_for_temporary_files(
     """As with the random user ids of OpenShift."""
     monkeypatch.delenv("RAY_SCHED_STATE_DIR")
     monkeypatch.setattr(pwd, "getpwuid", lambda uid: SimpleNamespace(pw_dir="/proc"))
+    monkeypatch.setenv("HOME", "/proc")
     assert running_groups.state_folder() == runtime_folder()
+    with pytest.raises(ConfigError, match=r"no writable home folder.*--temporary"):
+        running_groups.store_file("one", HOST)
+
+
+@pytest.mark.parametrize(
+    "entries", [{}, {os.getuid(): SimpleNamespace(pw_dir="/proc")}], ids=["none", "unusable"]
+)
+def test_without_a_home_folder_in_passwd_the_store_is_under_home(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, entries: dict[int, SimpleNamespace]
+) -> None:
+    monkeypatch.delenv("RAY_SCHED_STATE_DIR")
+    monkeypatch.setattr(pwd, "getpwuid", entries.__getitem__)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert running_groups.store_file("one", HOST) == tmp_path / ".local/state/ray_sched/stores/one.db"
 
 
 def test_a_folder_that_cannot_be_used_is_named_with_its_variable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,3 +184,24 @@ def test_a_folder_that_cannot_be_used_is_named_with_its_variable(monkeypatch: py
 def test_only_the_user_reads_what_is_written() -> None:
     running_groups.claim(OWN)
     assert (running_groups.state_folder() / f"{HOST}.json").stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.slow
+def test_groups_start_and_stop_on_a_full_disk(tmp_path: Path) -> None:
+    code = f"import {__name__} as here; here.start_on_a_full_disk()"
+    subprocess.run([*with_small_disk(tmp_path, "1m"), sys.executable, "-c", code], check=True)
+
+
+def start_on_a_full_disk() -> None:
+    token = running_groups.state_folder() / "token"
+    ray_connection.write_once(token, "first")
+    running_groups.claim(OWN)
+    for _ in range(200):  # the reserve must not get used up
+        running_groups.forget(OWN)
+        fill(token.with_name("log"))
+        ray_connection.write_once(token, "later")
+        running_groups.claim(OWN)
+        fill(token.with_name("log"))
+        running_groups.set_ray_address(OWN, "127.0.0.1:1")
+        assert running_groups.find(HOST)
+    assert token.read_text() == "first"
