@@ -312,7 +312,7 @@ class CallRequests:
             elif (call := self._ledger.find(name, now)) is not None and not call.header.is_step:
                 if not lookup.caller and is_stand_in(call):  # its program would keep the call's files
                     continue
-                states[name] = owner.dag_runs.phase_of(call)
+                states[name] = SENT if owner.results.waits_for_store(call) else owner.dag_runs.phase_of(call)
                 if lookup.depth:
                     owner.depths.require(owner.alone(call, name, now), lookup.depth)
                 if lookup.lacks_arguments:
@@ -322,7 +322,7 @@ class CallRequests:
                 if lookup.caller:
                     call = owner.alone(call, name, now)
                     owner.results.watch(call, (lookup.caller, lookup.reply_to), name, now, lookup.resumes)
-                    if call.has_ended and owner.results.is_watched(call):  # its result waits for the store
+                    if call.has_ended and owner.results.is_watched(call):  # its copy waits for the store
                         states[name] = SENT
         if lookup.depth:  # the journal must have the new depths before the reply
             owner.release_due(now)

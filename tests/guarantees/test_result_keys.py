@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -125,17 +126,29 @@ def test_another_program_never_gets_a_later_value_for_a_plain_call(tmp_path: Pat
 def test_a_job_whose_result_waits_for_a_full_store_is_not_done(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, result_key: str
 ) -> None:
+    def wait_for_replies_only(futures: list[Any], timeout_s: float | None) -> Any:
+        assert not isinstance(futures[0], ray_sched.Future), "done() waits for the result"
+        return wait(futures, timeout_s)
+
+    wait = concurrent.futures.wait
     setup = Setup(tmp_path, **{"kvs.max_bytes": 4 << 20})
     with setup.running() as actors, setup.connect() as client, setup.connect() as other:
         client.put("filler", bytes(3 << 20))
         job = client.function(repeated).options(detached=True).call(1, 1_500_000, response_key=result_key)
+        enqueued = client.function(repeated).enqueue(2, 1_500_000)
         eventually(
-            lambda: "waits for the store" in str(actors[names.INGRESS].why(job.id)), "why names the store"
+            lambda: all(
+                "waits for the store" in str(actors[names.INGRESS].why(each.id)) for each in (job, enqueued)
+            ),
+            "why names the store",
         )
         with monkeypatch.context() as patch:
             patch.setattr(ray_sched.Future, "done", lambda *_: pytest.fail("the lookup waits for the result"))
             found = other.future(job.id)
-        assert not job.done() and not found.done()
+        with monkeypatch.context() as patch:
+            patch.setattr(concurrent.futures, "wait", wait_for_replies_only)
+            assert not (enqueued.done() or job.done() or found.done())
         assert actors[names.INGRESS].one_call(job.id).state == "running"
         client.delete("filler")
         assert found.result(WAIT_S) == job.result(WAIT_S) == repeated(1, 1_500_000)
+        assert enqueued.result(WAIT_S) == repeated(2, 1_500_000)
