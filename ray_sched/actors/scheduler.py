@@ -58,30 +58,44 @@ MAX_OPEN: Final = 1_000_000
 
 
 def _request(
-    threads: str, read: Callable[[bytes], M]
+    threads: str, read: Callable[[bytes], M], may_repeat: Callable[[M], bool] = lambda request: True
 ) -> Callable[[Callable[[SchedulerActor, M], Reply]], Callable[..., Awaitable[Reply]]]:
     """Make a method answer a client's request, in these `_THREADS`. An error becomes a refusal.
 
-    The Ingress calls the method with `(body, deadline, request_id)`. `read` parses the body in this process:
-    in any thread of the Ingress, parsing and pickling a large message would hold the GIL and delay all calls.
-    After `deadline` (monotonic seconds) the Ingress has refused the request, so the method is not run.
+    The Ingress calls the method with `(body, deadline, request_id, is_repeated)`. `read` parses the body in
+    this process: in any thread of the Ingress, parsing and pickling a large message would hold the GIL and
+    delay all calls. After `deadline` (monotonic seconds) the Ingress has refused the request, so the method
+    is not run. `may_repeat` returns whether a request has the same outcome if it is carried out twice.
     """
 
     def decorate(method: Callable[[SchedulerActor, M], Reply]) -> Callable[..., Awaitable[Reply]]:
-        def answer(self: SchedulerActor, body: bytes, deadline: float, request_id: str) -> Reply:
+        def answer(
+            self: SchedulerActor, body: bytes, deadline: float, request_id: str, is_repeated: bool
+        ) -> Reply:
             with serving(request_id):
                 try:
                     if time.monotonic() > deadline:
                         raise NoResourcesError("the request reached the scheduler too late: try again")
-                    return method(self, read(body))
+                    request = read(body)
+                    if is_repeated and not may_repeat(request):
+                        raise NoResourcesError(
+                            "the scheduler has restarted, and may have carried out the request: try again"
+                        )
+                    return method(self, request)
                 except RaySchedError as error:
                     return refusal(error)
                 except Exception as error:
                     log.exception("a request failed")
                     return refusal(error)
 
-        async def call(self: SchedulerActor, body: bytes, deadline: float, request_id: str = "") -> Reply:
-            return await self._requests.run(threads, answer, self, body, deadline, request_id)
+        async def call(
+            self: SchedulerActor,
+            body: bytes,
+            deadline: float,
+            request_id: str = "",
+            is_repeated: bool = False,
+        ) -> Reply:
+            return await self._requests.run(threads, answer, self, body, deadline, request_id, is_repeated)
 
         call.__name__ = method.__name__  # with `wraps`, Ray would expect the arguments of `method`
         return call
@@ -212,20 +226,22 @@ class SchedulerActor:
     def on_list_functions(self, prefix: str) -> Reply:
         return Reply(StringSet(keys=self._functions.list_functions(prefix)).SerializeToString())
 
-    @_request("dags", partial(parse, cb.Dag))
+    @_request("dags", partial(parse, cb.Dag), may_repeat=lambda dag: dag.replace)
     def on_create_dag(self, dag: cb.Dag) -> Reply:
         """Create a DAG. Reply when its functions are pinned, and the Ingress accepts its calls."""
         with self._sync.synchronized():
             self._dags.create_dag(dag, dag.num_replicas, dag.replace)
         return OK
 
-    @_request("deletes", partial(parse_text, "DAG name"))
+    @_request("deletes", partial(parse_text, "DAG name"), may_repeat=lambda name: False)
     def on_delete_dag(self, name: str) -> Reply:
         with self._sync.synchronized():
             self._dags.delete_dag(name)
         return OK
 
-    @_request("apps", partial(parse, AppRequest))
+    @_request(
+        "apps", partial(parse, AppRequest), may_repeat=lambda request: request.action != AppRequest.REMOVE
+    )
     def on_app_request(self, request: AppRequest) -> Reply:
         """Deploy, roll back, remove or list apps. Reply with `AppReleases`."""
         # A removal may name a function that another group's DAG needs.

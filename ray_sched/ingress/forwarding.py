@@ -9,7 +9,7 @@ import itertools
 import math
 import random
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
@@ -34,7 +34,7 @@ MAX_REPORTS: Final = 64
 FLUSH_S: Final = 0.01
 """Time in which events are collected for a batch, unless one is urgent."""
 RETRY_S: Final = 0.2
-"""Time after which a batch that failed is sent again."""
+"""Time after which a request or a batch is sent again, if its actor has failed."""
 MAX_EVENTS: Final = 50_000
 """The most events that wait while the Policy does not answer. The oldest are dropped."""
 REQUEST_THREADS: Final = 32
@@ -47,6 +47,9 @@ LoopMailbox = Mailbox[Callable[[float], None]]
 class Forwarded:
     """A request that waits for the Scheduler."""
 
+    method: str
+    port: int
+    body: bytes
     peer: Peer
     deadline: float
     id: str
@@ -68,7 +71,11 @@ class _PortRequests:
 
 
 class RequestForwarding:
-    """Each request gets one reply: the Scheduler's, or a refusal when it times out."""
+    """Each request gets one reply: the Scheduler's, or a refusal when it times out.
+
+    While the Scheduler restarts, a request is sent again. Its previous process may have carried the request
+    out, so the Scheduler refuses those that are not safe to repeat.
+    """
 
     def __init__(
         self,
@@ -92,6 +99,8 @@ class RequestForwarding:
         self._ids = (f"{prefix}-{number}" for number in itertools.count(1))
         self._waiting: dict[str, Forwarded] = {}
         """The requests without a reply, by id."""
+        self._failed = deque[tuple[float, Forwarded]]()
+        """The requests that are sent again, each with its time."""
         self.took = Histogram("forwarded")
 
     def __len__(self) -> int:
@@ -107,48 +116,54 @@ class RequestForwarding:
             raise NoResourcesError(
                 f"the scheduler has {pending.unanswered} pending requests of this type: try again"
             )
-        request = Forwarded(peer, now + self._timeout_s, next(self._ids))
+        request = Forwarded(method, port, body, peer, now + self._timeout_s, next(self._ids))
         self._note(request.id, now, "a request arrived on port {}, and was forwarded to the Scheduler", port)
         self._counts["forwarded"] += 1
         self._waiting[request.id] = request
         pending.unanswered += 1
         pending.bytes += size
+        self._send(request, is_repeated=False)
 
+    def _send(self, request: Forwarded, *, is_repeated: bool) -> None:
         def answered(reply: Reply | None, error: BaseException | None) -> None:
-            self._mailbox.put(lambda now: self._answered(request, pending, size, reply, error, now))
+            self._mailbox.put(lambda now: self._answered(request, reply, now))
 
+        arguments = request.body, request.deadline, request.id, is_repeated
         # The worker always has capacity, because `MAX_FORWARDED` is smaller than its limit.
-        pending.worker.ask(self._scheduler, method, (body, request.deadline, request.id), answered)
+        self._by_port[request.port].worker.ask(self._scheduler, request.method, arguments, answered)
 
     def sweep(self, now: float) -> None:
-        """Refuse the requests that have waited too long."""
+        """Refuse the requests that have waited too long, and repeat those that have failed."""
         for request in [request for request in self._waiting.values() if now >= request.deadline]:
             del self._waiting[request.id]
             reason = f"the scheduler did not respond within {self._timeout_s:g} s: try again"
             self._reply(request, refusal(NoResourcesError(reason)), now)
+        while self._failed and now >= self._failed[0][0]:
+            _, request = self._failed.popleft()
+            if request.id in self._waiting:
+                self._send(request, is_repeated=True)
+            else:
+                self._free_capacity(request)
 
     def close(self) -> None:
         for pending in self._by_port.values():
             pending.worker.close()
 
-    def _answered(
-        self,
-        request: Forwarded,
-        pending: _PortRequests,
-        size: int,
-        reply: Reply | None,
-        error: BaseException | None,
-        now: float,
-    ) -> None:
+    def _free_capacity(self, request: Forwarded) -> None:
+        pending = self._by_port[request.port]
         pending.unanswered -= 1
-        pending.bytes -= size
-        if reply is not None and reply.registered:
+        pending.bytes -= len(request.body)
+
+    def _answered(self, request: Forwarded, reply: Reply | None, now: float) -> None:
+        if reply is None:  # the Scheduler is not running
+            self._failed.append((now + RETRY_S, request))
+            return
+        self._free_capacity(request)
+        if reply.registered:
             self._on_registered(reply.registered)
         if self._waiting.pop(request.id, None) is None:  # it timed out before
             self._counts["late_answers"] += 1
             return
-        if reply is None:
-            reply = refusal(NoResourcesError(f"the scheduler is not running, try again: {error}"))
         self.took.observe(now - (request.deadline - self._timeout_s))
         self._reply(request, reply, now)
 

@@ -46,7 +46,6 @@ from ray_sched.errors import (
     InvalidArgumentError,
     KvsError,
     LatticeMismatchError,
-    NoResourcesError,
     RaySchedError,
 )
 from ray_sched.kvs.client import KvsClient
@@ -173,8 +172,7 @@ class Apps:
 
     def carry_out(self, request: AppRequest) -> AppReleases:
         """Carry out a request, and return the releases of its app, or of all apps. Raises RaySchedError."""
-        if not self._catalog.is_loaded.is_set():
-            raise NoResourcesError("the scheduler is still waiting for the key-value store: try again")
+        self._catalog.wait_until_loaded()
         if request.action == AppRequest.OFFER:
             return self._offer(request.id)
         if request.action in (AppRequest.DEPLOY, AppRequest.ROLLBACK):

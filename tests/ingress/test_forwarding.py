@@ -132,12 +132,26 @@ def test_each_request_gets_one_reply_and_has_an_id_under_which_its_end_is_found(
     assert ingress.counts["late_answers"] == 1
     assert ingress.errors() == [cb.NO_CLOUDBURST_ERROR, *[cb.NO_RESOURCES] * 3]
     refused = "refused: NO_RESOURCES"
-    ends = [(100.1, "answered"), (100.2, refused), (100.3, refused), (1e9, refused)]
+    ends = [(100.1, "answered"), (100.2, refused), (1e9, refused), (1e9, refused)]
     for id, (at, end) in zip(ids, ends, strict=True):
         assert ingress.history.about(id) == [
             (100.0, f"a request arrived on port {PORT}, and was forwarded to the Scheduler (request {id})"),
             (at, f"the request is {end} (request {id})"),
         ]
+
+
+def test_a_request_is_sent_again_until_the_scheduler_has_restarted(ingress: Forwarders) -> None:
+    ingress.forward()
+    for attempt in range(3):
+        ingress.forwarded(attempt + 1)
+        ingress.answer(attempt, 101.0 + attempt, DOWN)
+        ingress.requests.sweep(101.0 + attempt + RETRY_S)
+    ingress.forwarded(4)
+    assert not ingress.replies
+    ingress.answer(3, 105.0)
+    assert ingress.errors() == [cb.NO_CLOUDBURST_ERROR]
+    assert [arguments[-1] for _, arguments in ingress.calls] == [False, True, True, True]
+    assert len({arguments[:-1] for _, arguments in ingress.calls}) == 1
 
 
 def test_a_registration_counts_even_if_the_scheduler_answers_too_late(ingress: Forwarders) -> None:
@@ -162,6 +176,9 @@ def test_too_many_requests_of_one_kind_are_refused_and_delay_no_other_kind(ingre
     ingress.forwarded(MAX_FORWARDED + 1)
     ingress.answer(0, 1001.0)
     ingress.forward(now=1001.0)
+    ingress.answer(1, 1001.0, DOWN)
+    ingress.requests.sweep(1002.0)
+    ingress.forward(now=1002.0)
 
 
 def test_a_failed_batch_is_sent_again_before_later_events(ingress: Forwarders) -> None:
