@@ -260,3 +260,22 @@ def test_an_executor_starts_with_the_client_and_without_opentelemetry() -> None:
 
 def test_each_name_that_the_package_exports_can_be_imported() -> None:
     assert all(hasattr(ray_sched, name) for name in dir(ray_sched))
+
+
+MAPS_MEMORY = {
+    "blobs/shared_files.py": "`_mapped_file` takes the reader's lock; a writer maps only its draft",
+    "blobs/kept_mappings.py": "`_mapped_file` keeps the lock while the mapping is lent",
+    "blobs/copies.py": "its descriptor has the reader's lock",
+    "executor/code/fresh_functions.py": "its descriptors are from `open_again`, or its own files",
+    "blobs/transfers.py": "anonymous memory",
+    "serialization/arrays.py": "the user's own files",
+    "journal/record_file.py": "a journal, which is never a spare file",
+    "kvs/change_counters.py": "counters, which are meant to change",
+}
+"""Why each module's mappings are safe. Without a lock, another value may overwrite a mapped file."""
+
+
+def test_only_known_modules_map_files() -> None:
+    mapping = re.compile(r"\bmmap\.mmap\(|(?<!class )\bPrivateMapping\(")
+    found = {str(file.relative_to(ROOT)) for file in ROOT.rglob("*.py") if mapping.search(file.read_text())}
+    assert found == MAPS_MEMORY.keys()

@@ -8,6 +8,10 @@ needs the memory. Results are never removed for space, because they may have no 
 
 A *constant* is a file that is named after the hash of its content. It stays while a process has mapped it.
 Removing it would free nothing, and the next call would fetch a second copy.
+
+Adding a file does not list the folder. A counter in the file `_SIZE` has an upper bound of the cache's size,
+and the folder is listed only when that exceeds the limit. Such an eviction frees some further space, so that
+many files can be added before the next one.
 """
 
 from __future__ import annotations
@@ -15,9 +19,9 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import sys
 import time
 import zlib
-from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -36,6 +40,11 @@ CONSTANT_S: Final = 10.0
 LOCKS: Final = 64
 MAX_NAME_LENGTH: Final = 250
 """Values that need a longer file name are not cached."""
+EVICTED_SHARE: Final = 16
+"""An eviction frees further space for one of this many files."""
+_SIZE: Final = ".size"
+_LATEST: Final = ".latest-"
+"""Prefix of a link to the latest constant whose name has a given beginning."""
 
 
 class _File(NamedTuple):
@@ -55,7 +64,7 @@ class MachineCache:
         self._on_evicted = on_evicted
         self._max_bytes = max_bytes
         self._folder = address_path("cache", ip) if max_bytes and shared_files.folder() else ""
-        self._has_constants = False
+        self._may_expire = False
 
     def path_of(self, name: str) -> str:
         """Return the path of a value's file; "" if it cannot have one."""
@@ -80,8 +89,7 @@ class MachineCache:
             # Others may replace or evict the file as soon as it has its name.
             content = shared_files.Content(f"/proc/self/fd/{file}")
         content.path = path
-        mark_used(path)
-        self.make_space()
+        self._on_added(path)
         return content
 
     def link(self, name: str, source: str) -> None:
@@ -91,10 +99,13 @@ class MachineCache:
         """
         if not self._create_folder():
             raise FileNotFoundError(name)
+        self._link(source, self.path_of(name))
+        self._on_added(self.path_of(name))
+        self._may_expire = True
+
+    def _link(self, source: str, path: str) -> None:
         os.symlink(source, draft := f"{self._folder}/.{shared_files.new_name()}")
-        os.rename(draft, self.path_of(name))
-        mark_used(self.path_of(name))
-        self.make_space()
+        os.rename(draft, path)
 
     @contextlib.contextmanager
     def fetching(self, name: str) -> Iterator[None]:
@@ -104,63 +115,84 @@ class MachineCache:
         """
         if not self._create_folder():
             raise FileNotFoundError(name)
-        with open(f"{self._folder}/.lock-{zlib.crc32(name.encode()) % LOCKS}", "w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            try:
-                yield
-            finally:
-                fcntl.flock(lock, fcntl.LOCK_UN)  # another thread may have forked meanwhile
+        with _locked(f"{self._folder}/.lock-{zlib.crc32(name.encode()) % LOCKS}"):
+            yield
 
     def constant(
         self,
         name: str,
         write: Callable[[int], None],
-        ending: Callable[[], str] = str,
+        ending: Callable[[], str] | None = None,
         unused: Sequence[str] = (),
     ) -> shared_files.Content:
         """Return the content of a file that is named after its hash. Raises OSError if there is no space.
 
         If the file is missing, one executor of this machine calls `write` with a descriptor.
 
-        The file's name is `name + ending()`, and `ending` may block. If no cached file's name starts with
-        `name`, the file is written before `ending` is called. It may overwrite a file whose name begins with
-        one of `unused`, because writing to used memory is faster.
+        With `ending`, which may block, the file's name is `name + ending()`. If the cache has no file that
+        starts with `name`, the file is written before `ending` is called. It may overwrite a file whose name
+        begins with one of `unused`, because writing to used memory is faster.
         """
-        beginning = self.path_of(CONSTANTS + name)
+        path = beginning = self.path_of(CONSTANTS + name)
         if not beginning:
             raise FileNotFoundError(name)
+        self._may_expire = True
         with self.fetching(name):
-            paths = [file.path for file in os.scandir(self._folder)]
-            may_exist = any(each.startswith(beginning) for each in paths)
-            path = beginning + quote(ending(), safe="") if may_exist else beginning
-            if not os.path.exists(path):
-                spare = tuple(filter(None, [self.path_of(CONSTANTS + each) for each in unused]))
-                reuses = [each for each in paths if each.startswith(spare)]
+            may_exist = ending is None or os.path.exists(self._latest(name))
+            if ending is not None and may_exist:
+                path += quote(ending(), safe="")
+            is_new = not (may_exist and os.path.exists(path))
+            if is_new:
+                reuses = (os.path.realpath(self._latest(each)) for each in unused)
                 with shared_files.new_file(path, reuses=reuses) as (file, _):
                     write(file)
-            if not may_exist:
-                path = beginning + quote(ending(), safe="")
-                os.rename(beginning, path)
+            if ending is not None and is_new:
+                if not may_exist:
+                    path += quote(ending(), safe="")
+                    os.rename(beginning, path)
+                self._link(path, self._latest(name))
             mark_used(path)
             content = shared_files.Content(path)
-        self.make_space()
-        self._has_constants = True
+        if is_new:
+            self._on_added(path)
+        self._may_expire = True
         return content
 
-    def make_space(self, wanted_bytes: int = 0) -> None:
+    def _latest(self, name: str) -> str:
+        return f"{self._folder}/{_LATEST}{quote(name, safe='')}"
+
+    def _on_added(self, path: str) -> None:
+        mark_used(path)
+        with contextlib.suppress(FileNotFoundError):  # another executor has removed it
+            self.make_space(added_bytes=os.stat(path).st_size)
+
+    def make_space(self, wanted_bytes: int = 0, *, added_bytes: int = 0) -> None:
         """Remove files until the cache is within its size, and `wanted_bytes` were freed.
 
         If the cache is smaller than `wanted_bytes`, removing files would not help, so they stay.
         """
-        files = self._files()
+        if not self._folder:
+            return
+        with contextlib.suppress(OSError), _locked(f"{self._folder}/{_SIZE}") as counter:
+            counted = os.pread(counter, 8, 0)  # empty at first, and if memory was full
+            bound = int.from_bytes(counted, sys.byteorder) + added_bytes
+            if not counted or bound > self._max_bytes or 0 < wanted_bytes <= bound:
+                bound = self._evict_oldest(wanted_bytes)
+            os.pwrite(counter, bound.to_bytes(8, sys.byteorder), 0)
+
+    def _evict_oldest(self, wanted_bytes: int) -> int:
+        """Evict files as `make_space` says, and return the size of the others."""
+        files = sorted(self._files())
         total = sum(file.size for file in files)
         most = self._max_bytes if wanted_bytes > total else min(self._max_bytes, total - wanted_bytes)
-        for file in sorted(files):
-            if total <= most:
-                return
+        further = len(files) // EVICTED_SHARE * total // max(len(files), 1)
+        for file in files:
+            if total <= (most if file is files[-1] else most - further):
+                break
             if not self._is_in_use(file):
                 total -= file.size
                 self._evict(file.path)
+        return total
 
     def _evict(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):  # another executor has evicted it
@@ -173,12 +205,13 @@ class MachineCache:
         return file.path.startswith(self.path_of(CONSTANTS)) and shared_files.is_read(file.path)
 
     def expire(self) -> None:
-        """Remove the constants that were not used for a while. Executors call this periodically."""
-        if not self._has_constants:
+        """Remove unused constants, and links without a target. Executors call this periodically."""
+        if not self._may_expire:
             return
         beginning = self.path_of(CONSTANTS)
-        constants = [file for file in self._files() if file.path.startswith(beginning)]
-        self._has_constants = bool(constants)
+        files = self._files()
+        constants = [file for file in files if file.path.startswith(beginning)]
+        self._may_expire = bool(constants) or any(os.path.islink(file.path) for file in files)
         for file in constants:
             if self._is_in_use(file):
                 with contextlib.suppress(FileNotFoundError):
@@ -200,7 +233,7 @@ class MachineCache:
                 if entry.is_symlink():
                     self._evict(entry.path)
                 continue
-            if status.st_size:  # the others are locks
+            if status.st_size and not entry.name.startswith((_SIZE, _LATEST)):  # empty files are locks
                 files.append(_File(max(status.st_atime, status.st_mtime), status.st_size, entry.path))
         return files
 
@@ -211,6 +244,18 @@ class MachineCache:
                 Path(self._folder).mkdir(0o700, exist_ok=True)
                 return True
         return False
+
+
+@contextlib.contextmanager
+def _locked(path: str) -> Iterator[int]:
+    """Create a file if it is missing, lock it, and yield its descriptor. Raises OSError."""
+    file = os.open(path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield file
+    finally:
+        fcntl.flock(file, fcntl.LOCK_UN)  # another thread may have forked meanwhile
+        os.close(file)
 
 
 def mark_used(path: str, *, keeps_age: bool = False) -> None:

@@ -4,9 +4,9 @@ The writer sends the file's name to the reader. The reader maps the file copy-on
 file's memory until it is changed. `transfers` copies files between machines.
 
 Writing to new memory takes several times as long as writing to used memory. So files that are no longer
-needed are kept for a while as spare files, and written again. Their names have their sizes, so a writer finds
-one that fits. A process also keeps the mappings of the large files that it writes, which saves half of that
-time. Readers lock their files, so that nobody writes to them.
+needed are kept for a while as spare files, and written again. They have a folder of their own, and their
+names have their sizes, so a writer finds one that fits. A process also keeps the mappings of the large files
+that it writes, which saves half of that time. Readers lock their files, so that nobody writes to them.
 
 Process ids repeat, and containers may share this memory. So each process has a mark that no other process
 ever has. Its files begin with the mark, and it locks a file of that name while it lives.
@@ -50,6 +50,8 @@ COPIED_BYTES: Final = 1 << 20
 SPARE: Final = ".spare"
 SPARE_BYTES: Final = 1 << 29
 """How large all spare files together may be."""
+MAX_SPARE: Final = 64
+"""The most spare files. Each write and each removal lists them."""
 SPARE_S: Final = 30.0
 """How long spare files are kept."""
 MAX_OVERSIZE: Final = 2
@@ -90,10 +92,19 @@ def folder() -> Path | None:
     path = above / "values"
     try:
         path.mkdir(mode=0o700, exist_ok=True)
+        Path(_spare_folder(path)).mkdir(mode=0o700, exist_ok=True)
     except OSError:
         return None
-    _remove_abandoned(path, path.iterdir())
+    _remove_abandoned(path, _all_files(path))
     return path
+
+
+def _spare_folder(path: Path | None) -> str:
+    return f"{path}-spare" if path else ""
+
+
+def _all_files(path: Path) -> list[Path]:
+    return [*path.glob("*"), *Path(_spare_folder(path)).glob("*")]
 
 
 def remove_abandoned(other_folder: str = "") -> None:
@@ -102,7 +113,7 @@ def remove_abandoned(other_folder: str = "") -> None:
     With `other_folder`, remove their unfinished files (see `new_file`) from that folder instead.
     """
     if (path := folder()) is not None:
-        _remove_abandoned(path, Path(other_folder).glob(".*-*-*") if other_folder else path.glob("*"))
+        _remove_abandoned(path, Path(other_folder).glob(".*-*-*") if other_folder else _all_files(path))
 
 
 def _remove_abandoned(path: Path, candidates: Iterable[Path]) -> None:
@@ -329,20 +340,34 @@ def files_in(path: str | Path | None) -> list[os.DirEntry[str]]:
 
 
 def _spare_files() -> list[os.DirEntry[str]]:
+    return [file for file in files_in(_spare_folder(folder())) if file.name.endswith(SPARE)]
+
+
+def _preferred_spares() -> list[os.DirEntry[str]]:
     """Return the spare files. Those mapped by this process come first."""
-    found = [file for file in files_in(folder()) if file.name.endswith(SPARE)]
-    return sorted(found, key=lambda file: (file.inode() not in _writable, file.name))
+    return sorted(_spare_files(), key=lambda file: (file.inode() not in _writable, file.name))
+
+
+def _spare_size(spare: os.DirEntry[str]) -> int:
+    number = spare.name.removesuffix(SPARE).rpartition(".")[2]
+    return int(number) if number.isdecimal() else 0
 
 
 def spares_for(size: int) -> list[str]:
     """Return the paths of all spare files: first those that fit this size, and then the nearest ones."""
 
     def misfit(spare: os.DirEntry[str]) -> int:
-        number = spare.name.removesuffix(SPARE).rpartition(".")[2]
-        own = int(number) if number.isdecimal() else 0
+        own = _spare_size(spare)
         return 0 if size <= own <= MAX_OVERSIZE * size else abs(own - size)
 
-    return [spare.path for spare in sorted(_spare_files(), key=misfit)]
+    return [spare.path for spare in sorted(_preferred_spares(), key=misfit)]
+
+
+def _discard(spare: str) -> None:
+    """Remove a spare file, even if somebody reads it. Objects that were read from it stay valid."""
+    _free(spare)
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(spare)
 
 
 def _free(spare: str) -> None:
@@ -509,8 +534,11 @@ def _rename_to_spare(path: str, name: str) -> None:
     status = os.stat(hidden)
     if status.st_nlink > 1:
         os.unlink(hidden)
-    else:
-        os.rename(hidden, _path(f"{name}.{status.st_size}{SPARE}"))
+        return
+    os.rename(hidden, f"{_spare_folder(folder())}/{name}.{status.st_size}{SPARE}")
+    if len(spares := _spare_files()) > MAX_SPARE:
+        for smallest in sorted(spares, key=_spare_size)[:-MAX_SPARE]:
+            _discard(smallest.path)
 
 
 def free_spare() -> None:
@@ -521,10 +549,12 @@ def free_spare() -> None:
 
 def remove_spare() -> None:
     """Remove old spare files, and those that are too many. Executors call this periodically."""
-    for removed in _writable.keys() - {file.inode() for file in files_in(folder())}:
-        _writable.pop(removed, None)  # the mapping would keep its memory
+    spares = _preferred_spares()
+    if _writable:
+        for removed in _writable.keys() - {file.inode() for file in (*spares, *files_in(folder()))}:
+            _writable.pop(removed, None)  # the mapping would keep its memory
     now, kept = time.time(), 0
-    for spare in _spare_files():
+    for spare in spares:
         with contextlib.suppress(FileNotFoundError):
             status = os.stat(spare.path)
             kept += status.st_size
@@ -541,8 +571,7 @@ def remove_own() -> None:
         return
     for spare in _spare_files():
         if spare.name.startswith(f"{mark}-"):
-            _free(spare.path)
-            Path(spare.path).unlink(missing_ok=True)  # this process still reads it
+            _discard(spare.path)
     Path(f"{folder()}/.{mark}").unlink(missing_ok=True)
 
 

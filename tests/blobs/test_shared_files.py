@@ -70,10 +70,10 @@ def test_old_spare_files_are_removed_when_nobody_reads_them(monkeypatch: pytest.
     monkeypatch.setattr(shared_files, "SPARE_S", 0.0)
     shared_files.remove_spare()
     assert np.all(array == 1.0)
-    assert [*folder.glob(f"{name}*")]
+    assert [*folder.parent.glob(f"*/{name}*")]
     del array
     shared_files.remove_spare()
-    assert not [*folder.glob(f"{name}*")]
+    assert not [*folder.parent.glob(f"*/{name}*")]
 
 
 def test_no_other_files_can_be_read() -> None:

@@ -94,7 +94,7 @@ def test_spare_files_make_space_for_a_result(tmp_path, monkeypatch):
     name = write_file(np.arange(100_000))
     shared_files.remove(name)
     monkeypatch.setattr(
-        ResultFolder, "_missing_bytes", lambda *_: len([*shared_files.folder().glob(f"{name}.*")])
+        ResultFolder, "_missing_bytes", lambda *_: len([*shared_files.folder().parent.glob(f"*/{name}.*")])
     )
     with contextlib.closing(ResultFolder.create(f"test-{tmp_path.name}", tmp_path, 0)) as folder:
         folder.add("result", 1, lambda file: os.write(file, b"x"))
@@ -156,7 +156,9 @@ os._exit(0)
     remove_files(config)
     assert ResultFolder.of(config.host) is None
     assert not [
-        file for file in shared_files.folder().iterdir() if file.name.lstrip(".").startswith(f"{pid}-")
+        file
+        for file in shared_files.folder().parent.glob("values*/*")
+        if file.name.lstrip(".").startswith(f"{pid}-")
     ]
 
 

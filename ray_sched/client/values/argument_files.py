@@ -51,8 +51,8 @@ class ArgumentFiles:
         """Where executors on other machines find the files; empty until there is a large value."""
         self._server: BlobServer | None = None
         self._lock = new_lock()
-        self._sources: dict[str, weakref.ref[Any] | None] = {}
-        """The source objects of the latest files that executors have requested, by the hash of a sample."""
+        self._sources: dict[str, tuple[str, weakref.ref[Any] | None]] = {}
+        """The latest files that executors have requested, with their arrays, by the hash of a sample."""
 
     def needs_store(self, call: CallType) -> bool:
         """Return whether a new call will avoid files, unless its arguments are too large for other routes."""
@@ -88,16 +88,17 @@ class ArgumentFiles:
     def _sample(self, name: str) -> str:
         """Return the hash of a file's sampled bytes, followed by those of obsolete files.
 
-        An earlier file is obsolete if its array was garbage-collected. Executors may overwrite their copies
-        of it.
+        An earlier file is obsolete if its array was garbage-collected, and no call has it. Executors may
+        overwrite their copies of it.
         """
         self.may_travel = True
         sample = own_files.named(name).sample
-        in_calls = set(map(id, own_files.sources.copy().values()))
         earlier = [each for each in self._sources.items() if each[0] != sample][-MAX_SAMPLES:]
-        self._sources = dict([*earlier, (sample, own_files.sources.get(name))])
+        self._sources = dict([*earlier, (sample, (name, own_files.sources.get(name)))])
         gone = [
-            each for each, source in earlier if source and source() is None and id(source) not in in_calls
+            each
+            for each, (file, source) in earlier
+            if source and source() is None and file not in own_files.sources
         ]
         return " ".join([sample, *gone])
 
