@@ -112,8 +112,8 @@ class SchedulerConfig:
     )
     max_message_bytes: int = setting(
         sizes.MAX_MESSAGE_BYTES,
-        "The maximum size of a call, function or DAG. A message of up to twice this size is rejected with "
-        "an error. A larger one closes the client's connection.",
+        "The maximum size of a call, function or DAG. A larger one is rejected with an error. Above twice "
+        "this size, a Cloudburst client loses its connection instead.",
         minimum=1024,
     )
     failed_job_ttl_s: int = setting(

@@ -48,7 +48,6 @@ from ray_sched.ingress.request_ports import (
     Connections,
     Counts,
     Handlers,
-    Limit,
     Peer,
     Take,
     push_handler,
@@ -70,7 +69,7 @@ from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.membership import Membership
 from ray_sched.wire.readiness import Readiness, Socket, has_message
-from ray_sched.wire.sizes import MAX_VALUE_BYTES
+from ray_sched.wire.sizes import MAX_VALUE_BYTES, Limit
 from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, refuses, take_message, take_request
 from ray_sched.wire.versions import NUMBERED, UNNUMBERED, UNNUMBERED_GREETING, Versions, mismatch
 

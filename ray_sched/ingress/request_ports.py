@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import zmq
 
@@ -21,6 +21,7 @@ from ray_sched.observe.metrics import REFUSED
 from ray_sched.wire.codec import ACCEPTED, WANTS_REASON, Reply, error_name, refusal
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.readiness import Socket, has_message
+from ray_sched.wire.sizes import Limit
 from ray_sched.wire.sockets import (
     DONTWAIT,
     DONTWAIT_SNDMORE,
@@ -81,27 +82,6 @@ class Counts(Counter[str]):
         """Count a message that is ignored, and log it, but not each time."""
         self[f"dropped_{what}"] += 1
         self.warn(f"dropped a message ({what})", why)
-
-
-class Limit(NamedTuple):
-    """Size limit for the messages of a port.
-
-    Larger ones are refused with a reason. Above `hard_bytes`, ZeroMQ closes the connection.
-    """
-
-    max_bytes: int
-    setting: str = ""
-    """The setting that changes the limit, if there is one."""
-
-    @property
-    def hard_bytes(self) -> int:
-        return 2 * self.max_bytes
-
-    def exceeded(self, size: int) -> BadMessageError:
-        return BadMessageError(
-            f"a message of {size} bytes: the limit is {self.max_bytes}"
-            + (f" ({self.setting})" if self.setting else "")
-        )
 
 
 def request_handler(

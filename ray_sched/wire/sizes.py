@@ -5,7 +5,9 @@ The limits hold for what is new. What an earlier version has stored stays usable
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
+
+from ray_sched.errors import BadMessageError
 
 MAX_NAME_BYTES: Final = 1024
 """Every name and id, and any other text that describes a call."""
@@ -24,3 +26,24 @@ MAX_HTTP_HEAD_BYTES: Final = 1 << 18
 MAX_CALL_CPUS: Final = 100_000
 MAX_CALL_THREADS: Final = 1000
 """The maximum of the option `threads`."""
+
+
+class Limit(NamedTuple):
+    """Size limit for the messages of a port.
+
+    Larger ones are refused with a reason. Above `hard_bytes`, ZeroMQ closes the connection.
+    """
+
+    max_bytes: int
+    setting: str = ""
+    """The setting that changes the limit, if there is one."""
+
+    @property
+    def hard_bytes(self) -> int:
+        return 2 * self.max_bytes
+
+    def exceeded(self, size: int) -> BadMessageError:
+        return BadMessageError(
+            f"a message of {size} bytes: the limit is {self.max_bytes}"
+            + (f" ({self.setting})" if self.setting else "")
+        )

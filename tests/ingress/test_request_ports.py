@@ -9,9 +9,10 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from ray_sched.ingress.request_ports import REPLIES_TOGETHER, Counts, Limit, Peer, reply_to, request_handler
+from ray_sched.ingress.request_ports import REPLIES_TOGETHER, Counts, Peer, reply_to, request_handler
 from ray_sched.wire.codec import ACCEPTED, Reply
 from ray_sched.wire.local_channels import LocalChannel
+from ray_sched.wire.sizes import Limit
 from tests.waiting import WAIT_S
 
 WAIT_MS = int(WAIT_S * 1000)

@@ -31,12 +31,14 @@ from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.core.backoff import with_jitter
 from ray_sched.core.calls.call import header_of
 from ray_sched.errors import (
+    BadMessageError,
     NoSuchDagError,
     NoSuchLimitError,
     NotPrimaryError,
     NotRunningError,
     QueueFullError,
     RaySchedError,
+    RefusedError,
     StoppingError,
     UnknownInputError,
 )
@@ -100,10 +102,14 @@ class Sender:
             return
         if self.is_left and call.state not in (SENT, ACCEPTED) and self.pass_on(call, None):
             return
-        if call.dependencies is NO_DEPENDENCIES:
-            self.large_arguments.prepare(call)
-        elif not self._prepare_with_inputs(call):
-            self._defer(call)
+        try:
+            if call.dependencies is NO_DEPENDENCIES:
+                self.large_arguments.prepare(call)
+            elif not self._prepare_with_inputs(call):
+                self._defer(call)
+                return
+        except BadMessageError as error:
+            table.fail(call, RefusedError(f"call {future.what}: {error}"))
             return
         call.on_send(time.monotonic())
         if not call.mode.wants_result:

@@ -62,6 +62,8 @@ class Peer:
     """Whether each result is written to the store, at the id of its call, instead of being sent."""
     far_stay_bytes = FAR_STAY_BYTES
     """`CallHeader.stay_bytes` for a program on another machine."""
+    limits_messages = True
+    """Whether it refuses a message above `max_message_bytes`."""
     max_message_bytes = MAX_MESSAGE_BYTES
     """The size above which the scheduler refuses a call."""
 

@@ -139,7 +139,7 @@ class CloudburstPeer(Peer):
     """Cloudburst's own scheduler."""
 
     channel_type = CloudburstChannel
-    takes_blocks = takes_parts = splits_code = tracks_programs = False
+    takes_blocks = takes_parts = splits_code = tracks_programs = limits_messages = False
     takes_stored_arguments = takes_body_from_store = reads_local_files = fetches_files = False
     stores_results = True
     far_stay_bytes = 0

@@ -42,6 +42,10 @@ class Contact:
     It uses the `GroupAddress` if one is given. Raises NotRunningError.
     """
 
+    def __post_init__(self) -> None:
+        if self.peer.limits_messages:
+            self.connection.set_limit(self.peer.max_message_bytes)
+
     def reopen(self, timeout_s: float) -> Contact:
         """Return another contact with the same group. Raises NotRunningError."""
         if self.again is None:

@@ -196,7 +196,10 @@ class Follower:
         if not self._is_own(greeting):
             self._lose(is_astray=True)
             return
-        self._peer.is_durable = peer_of(greeting.about).is_durable
+        peer = peer_of(greeting.about)
+        self._peer.is_durable, self._peer.max_message_bytes = peer.is_durable, peer.max_message_bytes
+        if peer.limits_messages:
+            self._connection.set_limit(peer.max_message_bytes)
         self.greeting = greeting
         if self._kvs is not None:
             relay = self._connection if self._connection.group_address.relay_port else None

@@ -20,6 +20,7 @@ import math
 import os
 import select
 import struct
+import sys
 import threading
 import time
 from collections import deque
@@ -42,11 +43,12 @@ from ray_sched.client.transport.port_sockets import (
 from ray_sched.client.transport.sockets import Sockets
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire.authentication import ALL_USERS, Users
-from ray_sched.wire.codec import ACCEPTED, OK, WORKING
+from ray_sched.wire.codec import ACCEPTED, OK, WORKING, refusal
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
-from ray_sched.wire.ports import FUNCTION_CALL, tcp
+from ray_sched.wire.ports import FUNCTION_CALL, SCHEDULER, tcp
 from ray_sched.wire.readiness import READABLE, Socket, has_epoll, has_message
+from ray_sched.wire.sizes import MAX_CONTROL_BYTES, Limit
 
 log = logging.getLogger(__name__)
 
@@ -143,6 +145,10 @@ class Connection:
         self._successor: Connection | None = None
         self.timeouts = 0
         """How many requests have timed out."""
+        self._limits: dict[int, Limit] = {}
+        """The size limits of the scheduler's ports."""
+        self._safe_bytes = sys.maxsize
+        """A request of this size is within all hard limits."""
         self.local_ip = local_ip
         self._subscribers: list[_Subscriber] = []
         self.keys = keys
@@ -221,6 +227,15 @@ class Connection:
 
     # --- sending ---
 
+    def set_limit(self, max_message_bytes: int) -> None:
+        """Refuse the requests for which a scheduler with this setting would close the connection.
+
+        They would get no reply, and a job would be sent again for ever.
+        """
+        large, small = Limit(max_message_bytes, "scheduler.max_message_bytes"), Limit(MAX_CONTROL_BYTES)
+        self._limits = {port.number: small if port.is_small else large for port in SCHEDULER}
+        self._safe_bytes = min(large.hard_bytes, small.hard_bytes)
+
     def send_request(
         self,
         port: int,
@@ -245,6 +260,12 @@ class Connection:
                 raise NotRunningError(f"{what}: the client is closed: connect again")
             number = next(self._numbers)
             self._requests[number] = _Request(on_reply, port, what, timeout_s, deadline)
+            if len(parts[0]) > self._safe_bytes and self._is_oversized(port, len(parts[0])):
+                refuse: Callable[[], None] = partial(self._refuse, number, len(parts[0]))
+                heapq.heappush(self._timers, (0.0, number, refuse))
+                self._next_due = 0.0
+                self._wake.wake()
+                return
             frames = [number.to_bytes(8, "little"), b"", *parts]
             to = self._ports.get(port) or self._sockets.connect(self.group_address, port)
             if to.unsent or not to.send(frames):  # it must not overtake the unsent ones
@@ -254,6 +275,17 @@ class Connection:
                 return
             to.check()
             self._wake.wake()
+
+    def _is_oversized(self, port: int, size: int) -> bool:
+        return port in self._limits and size > self._limits[port].hard_bytes
+
+    def _refuse(self, number: int, size: int) -> None:
+        """Give an oversized request the reply that the scheduler gives to a slightly oversized one."""
+        with self._lock:
+            request = self._requests.pop(number, None)
+        if request is not None:
+            reply = refusal(self._limits[request.port].exceeded(size))
+            self._run_callback(request.on_reply, [reply.body, reply.reason.encode()])
 
     def request(
         self, port: int, parts: list[bytes], what: str, timeout_s: float, *, attempts: int = 1

@@ -48,7 +48,7 @@ from ray_sched.client.values.arguments import (
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.values.blob_names import STORED_S
-from ray_sched.errors import BadMessageError, KvsError, RaySchedError
+from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.kvs.value_files import FILE_BYTES
 from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire import calls_pb2 as pb
@@ -92,7 +92,10 @@ class LargeArguments:
     # --- moving ---
 
     def prepare(self, call: PendingCall) -> None:
-        """Choose the route for the arguments of a call that is sent next, and put them there."""
+        """Choose the route for the arguments of a call that is sent next, and put them there.
+
+        Raises BadMessageError if no route takes them.
+        """
         # A job may wait for long. In the store, its arguments take no memory meanwhile.
         is_on_disk = call.options.detached and self._peer.is_durable
         stored_bytes = min(LARGE_BYTES if is_on_disk else STORED_BYTES, self._peer.max_message_bytes // 2)
@@ -111,6 +114,7 @@ class LargeArguments:
             if route == STORE and not self._move_to_store(large):
                 route = choose_route(kind, files, "none", self._size_of(large))
             if route in (MESSAGE, MESSAGE_THEN_STORE):
+                self._check_fits_in_message(large)
                 _move_to_message(large)
             large.route = route
         large.needs_program = large.route == FILES
@@ -138,6 +142,14 @@ class LargeArguments:
 
     def _fits_in_message(self, large: SentArguments) -> bool:
         return large.size < self._peer.max_message_bytes
+
+    def _check_fits_in_message(self, large: SentArguments) -> None:
+        if not self._fits_in_message(large):
+            raise BadMessageError(
+                f"arguments of {large.size} bytes exceed the message limit of {self._peer.max_message_bytes} "
+                "(scheduler.max_message_bytes), and the store cannot take them: it needs free capacity, and "
+                f"accepts at most {MAX_VALUE_BYTES} bytes for each"
+            )
 
     def is_bound_to_store(self, large: SentArguments) -> bool:
         """Return whether arguments are in the store, and have no further route."""
@@ -248,13 +260,9 @@ class LargeArguments:
             if not (self._may_wait() and self._takes_stored(large.header) and self._move_to_store(large)):
                 self._apply(large, "upload failed")
                 return
-        elif self._fits_in_message(large):
-            _move_to_message(large)
         else:
-            raise BadMessageError(
-                f"their size of {large.size} bytes exceeds the message limit of "
-                f"{self._peer.max_message_bytes}: raise scheduler.max_message_bytes"
-            )
+            self._check_fits_in_message(large)
+            _move_to_message(large)
         large.route = after
 
     def _move_to_store(self, large: SentArguments) -> bool:
@@ -263,6 +271,9 @@ class LargeArguments:
             return False
         try:
             large.message = self._stored(large)
+        except BadMessageError:  # they are too large, which says nothing about later arguments
+            self._remove(large)
+            return False
         except RaySchedError:
             self._remove(large)
             self._avoids_store = True
@@ -360,4 +371,4 @@ def _move_to_message(large: SentArguments) -> None:
 
 def _check_size(size: int) -> None:
     if size > MAX_VALUE_BYTES:
-        raise KvsError(f"a value of {size} bytes exceeds the store's limit of {MAX_VALUE_BYTES}")
+        raise BadMessageError(f"a value of {size} bytes exceeds the store's limit of {MAX_VALUE_BYTES}")
