@@ -77,8 +77,8 @@ class MachineCache:
         return size_bytes <= self._max_bytes and bool(self.path_of(name))
 
     def names(self) -> list[str]:
-        files = shared_files.files_in(self._folder)
-        return sorted(unquote(file.name) for file in files if not file.name.startswith("."))
+        files = [file for file in shared_files.files_in(self._folder) if not file.name.startswith(".")]
+        return sorted(unquote(file.name) for file in files if file.is_file())  # a link may have no target
 
     def add(self, name: str, write: Callable[[int], None]) -> shared_files.Content:
         """Cache a file that `write` fills, and return its content. Raises OSError."""

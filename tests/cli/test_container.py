@@ -59,7 +59,8 @@ def use_a_group() -> None:
             eventually(lambda: not refuses("tcp://127.0.0.1:5000"), "the other program listens")
             up = run("up", "--detach", "--layout", "high", "--executors", "1")
             assert up.returncode and "no writable home folder" in up.stdout + up.stderr
-            up = run("up", "--detach", "--layout", "high", "--executors", "1", "--temporary")
+            store = f"{os.environ['TMPDIR']}/store.db"
+            up = run("up", "--detach", "--layout", "high", "--executors", "1", "--kvs-path", store)
             assert up.returncode == 0, up.stdout + up.stderr
             call_a_closure_beside_other_values()
             call_functions()

@@ -131,9 +131,9 @@ def test_a_job_whose_result_waits_for_a_full_store_is_not_done(
         return wait(futures, timeout_s)
 
     wait = concurrent.futures.wait
-    setup = Setup(tmp_path, **{"kvs.max_bytes": 4 << 20})
+    setup = Setup(tmp_path, **{"kvs.max_bytes": 8 << 20})
     with setup.running() as actors, setup.connect() as client, setup.connect() as other:
-        client.put("filler", bytes(3 << 20))
+        client.put("filler", bytes(7 << 20))
         job = client.function(repeated).options(detached=True).call(1, 1_500_000, response_key=result_key)
         enqueued = client.function(repeated).enqueue(2, 1_500_000)
         eventually(
