@@ -48,7 +48,7 @@ class InvalidArgumentError(BadMessageError):
 
 
 class OtherPythonError(BadMessageError):
-    """The executors run a different Python version, so they cannot run this program's bytecode."""
+    """Code exists only as bytecode of another Python version than the one that has to run it."""
 
 
 class RefusedError(RaySchedError):

@@ -2,18 +2,35 @@
 
 from __future__ import annotations
 
+import logging
 import os
+from collections.abc import Iterator
 from typing import Any
 
 from ray_sched.cluster import actor_process
 from ray_sched.config import Config
+from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.journal.runtime_folder import SCRATCH_FILE, runtime_file
+from ray_sched.kvs.lattices import LWW, SingleCausal
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.sqlite_connections import remove_store
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import reserve_space_to_open
 from ray_sched.kvs.value_files import ValueFiles
+from ray_sched.kvs.value_parts import LargeLWW
+from ray_sched.serialization.bytecode_versions import other_python_in, warning_of_store
 from ray_sched.wire.curve import Keys
+
+log = logging.getLogger(__name__)
+
+
+def _native_functions(store: Store) -> Iterator[bytes]:
+    """Yield the stored functions that ray_sched has pickled. Large values stay on the disk."""
+    for key in store.keys():  # noqa: SIM118
+        stored = store.get(key) if key.startswith(FUNCTIONS) else None
+        if isinstance(stored, (LWW, SingleCausal)) and not isinstance(stored, LargeLWW):
+            bodies = [stored.value] if isinstance(stored, LWW) else stored.values
+            yield from (body for body in bodies if b"ray_sched" in body)
 
 
 class KvsActor:
@@ -39,6 +56,9 @@ class KvsActor:
                 remove_store(self._temporary)
                 self._files.clear()
             self._store = Store(str(self._temporary), scratch=True, max_bytes=max_bytes, files=self._files)
+        self._other_python = other_python_in(_native_functions(self._store))
+        if self._other_python:
+            log.warning(warning_of_store(self._other_python))
         return self._store
 
     def ready(self) -> dict[str, Any]:
@@ -48,6 +68,7 @@ class KvsActor:
             "address": self._config.host,
             "keys": len(self._store),
             "path": "" if self._temporary else self._store.path,
+            **({"other_python": self._other_python} if self._other_python else {}),
         }
 
     def status(self) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from ray_sched.cluster.launch.supervisor import (
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, RaySchedError
 from ray_sched.ray_access import ray_connection, ray_environment, running_groups
+from ray_sched.serialization.bytecode_versions import warning_of_store
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -174,6 +175,12 @@ def warnings(config: Config) -> Iterator[str]:
         )
 
 
+def store_warnings(facts: Mapping[str, Any]) -> list[str]:
+    """Return a warning if the facts of a part say that the store has bytecode of another Python."""
+    python = facts.get("other_python")
+    return [f"ray-sched: warning: {warning_of_store(python)}"] if python else []
+
+
 class StartEvents:
     """Prints the events of a supervisor."""
 
@@ -182,6 +189,7 @@ class StartEvents:
         self._began = time.monotonic()
         self._config = config
         self._url = ""
+        self._store_warnings: list[str] = []
 
     def show(self, event: Mapping[str, Any]) -> None:
         if "part" in event and event["facts"].get("is_late"):
@@ -189,14 +197,16 @@ class StartEvents:
                 f"  {event['part']:<20} is still starting; calls run without it. See: ray-sched status"
             )
         elif "part" in event:
+            self._store_warnings += store_warnings(event["facts"])
             facts = {key: value for key, value in event["facts"].items() if value not in ("", None)}
             self._url = facts.pop("url", self._url)
+            facts.pop("other_python", None)
             shown = "  ".join(f"{key} {facts[key]}" for key in facts if key not in ("role", "pid"))
             seconds = time.monotonic() - self._began
             click.echo(f"  {event['part']:<20} ready {seconds:6.1f} s   {shown}".rstrip())
         elif "ready" in event:
             self._show_next_steps(event["ready"])
-            for warning in warnings(self._config):
+            for warning in [*warnings(self._config), *self._store_warnings]:
                 click.echo(warning, err=True)
         elif "stopping" in event:
             click.echo("Stopping everything ...")

@@ -42,10 +42,7 @@ _WRAPPED: Final = ("", ".__wrapped__", ".function", ".function.__wrapped__")
 """Where a decorated function is, below its own name."""
 
 SCRIPT_MARK: Final = f"{cloudpickle_internals.MAKE_SKELETON}of_script "
-"""The name prefix that marks a function of the main script in a pickle.
-
-It starts like the names of cloudpickle's class constructors, so that one fast search finds both.
-"""
+"""The name prefix that marks a function of the main script in a pickle."""
 IS_LOCAL: Final = "is_local"
 """A key in the spare argument of cloudpickle's class constructors: the class's name does not identify it."""
 IS_RECEIVED: Final = "is_received"

@@ -5,8 +5,7 @@ executor as that of the running call's `Version`: see `code/definitions.py`. Onl
 copy. cloudpickle would write the sent attributes into the existing class, or make a second class, for which
 `isinstance` and `except` fail.
 
-Bytecode of another version of Python would end this process. So functions with such code raise an error when
-they are called.
+Bytecode of another version of Python would end this process, so it is replaced: see `foreign_code.py`.
 """
 
 from __future__ import annotations
@@ -27,11 +26,13 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from ray_sched.errors import RaySchedError
 from ray_sched.serialization import cloudpickle_internals as internals
 from ray_sched.serialization import pickling, pydantic_internals, reducers
+from ray_sched.serialization.bytecode_versions import other_python_in
+from ray_sched.serialization.foreign_code import ForeignCode, imported
 
-_has_sent_class: Final = re.compile(f"{internals.MAKE_SKELETON}(class|enum|of_script)".encode()).search
-_has_code: Final = re.compile(b"CodeType").search
+_may_have_code: Final = re.compile(b"cloudpickle").search
 _METHOD_IN: Final[dict[type, Callable[[Any], Any]]] = {
     classmethod: attrgetter("__func__"),
     staticmethod: attrgetter("__func__"),
@@ -128,16 +129,20 @@ def own_alias(sent: Mapping[str, Any], meaning: str) -> Any:
 
 
 def load(body: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
-    """Return the object in a pickle. Raises what unpickling raises. Pickles refer to this function."""
-    if len(body) >= 32:
-        checks_all_code = pickling.executors_python or program_modules is not None or _loading.get()
-        if _has_sent_class(body) or (checks_all_code and _has_code(body)):
-            unpickler = _Unpickler(io.BytesIO(body), buffers=buffers)
-            try:
-                return unpickler.load()
-            finally:  # the memo has the unpickler's methods, and that cycle would keep the objects alive
-                unpickler.memo.clear()  # type: ignore[attr-defined]
-    return pickle.loads(body, buffers=buffers)
+    """Return the object in a pickle. Pickles refer to this function.
+
+    Raises OtherPythonError if the object needs bytecode of another Python, and what unpickling raises.
+    """
+    if len(body) < 32 or not _may_have_code(body):
+        return pickle.loads(body, buffers=buffers)
+    if python := other_python_in([body]):
+        unpickler: _Unpickler = _ForeignUnpickler(python, io.BytesIO(body), buffers=buffers)
+    else:
+        unpickler = _Unpickler(io.BytesIO(body), buffers=buffers)
+    try:
+        return unpickler.load()
+    finally:  # the memo has the unpickler's methods, and that cycle would keep the objects alive
+        unpickler.memo.clear()  # type: ignore[attr-defined]
 
 
 def module_of(name: str) -> ModuleType | None:
@@ -145,21 +150,6 @@ def module_of(name: str) -> ModuleType | None:
     if program_modules is None:
         return sys.modules.get(name)
     return importlib.import_module(name) if name.partition(".")[0] in program_modules else None
-
-
-def _refusing(*code: Any) -> CodeType:
-    """Return code that raises an error, to replace bytecode of another Python version.
-
-    The arguments are those of `CodeType`.
-    """
-    name, free_variables = code[11], code[-2]
-    return _refuse.__code__.replace(co_name=name, co_freevars=free_variables)
-
-
-def _refuse(*args: Any, **keywords: Any) -> None:
-    from ray_sched.serialization import pickling  # as it runs with the variables of another module
-
-    raise pickling.other_python("a function created on an executor cannot run here")
 
 
 def _is_of_other(version: Version, value: Any, seen: set[type]) -> bool:
@@ -212,8 +202,6 @@ class _Unpickler(pickle.Unpickler):
             return lambda *args: self._class(
                 args[4], args[2], functools.partial(reducers.make_enum, found), *args
             )
-        if name == internals.BUILTIN_TYPE and pickling.executors_python:
-            return lambda kind: _refusing if kind == "CodeType" else found(kind)
         if name == internals.SET_CLASS_STATE:
             return functools.partial(self._set_class_state, found)
         if name == internals.MAKE_FUNCTION:
@@ -326,3 +314,47 @@ class _Unpickler(pickle.Unpickler):
                 vars(cls[name]).update(attributes)
             set_state(cls, state)
             pydantic_internals.register(cls)
+
+
+class _ForeignUnpickler(_Unpickler):
+    """Loads a pickle that has bytecode of another version of Python."""
+
+    def __init__(self, python: str, *args: Any, **keywords: Any) -> None:
+        super().__init__(*args, **keywords)
+        self._code = ForeignCode(python)
+        self._functions: list[FunctionType] = []
+
+    def load(self) -> Any:
+        try:
+            loaded = super().load()
+        except RaySchedError:
+            raise
+        except Exception:  # the state of a script's class may not fit this Python either
+            self._code.check_all_replaced()
+            raise
+        # A program whose executors have another Python can use their results, apart from the methods.
+        if not pickling.executors_python:
+            made = {
+                id(each) for each in (*self._functions, *self._made.values()) if each not in self._existing
+            }
+            self._code.check_unused([loaded, self._new], made)
+        return loaded
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        if name == internals.BUILTIN_TYPE and "cloudpickle" in module:  # other packages have copies of it
+            return lambda kind: self._code.make_code if kind == "CodeType" else found(kind)
+        return found
+
+    def _function(
+        self, make: Callable[..., FunctionType], code: CodeType, variables: Any, name: str | None, *rest: Any
+    ) -> FunctionType:
+        function = super()._function(make, self._code.from_source(code, variables), variables, name, *rest)
+        self._functions.append(function)
+        return function
+
+    def _existing_class(self, module: str, name: str, identity: str, marks: Mapping[str, Any]) -> type | None:
+        if (cls := super()._existing_class(module, name, identity, marks)) is not None:
+            return cls
+        named = None if marks.get(pickling.IS_LOCAL) else pickling.find_in(imported(module), name)
+        return named if isinstance(named, type) else None

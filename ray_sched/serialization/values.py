@@ -20,7 +20,7 @@ from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final
 
 from ray_sched.blobs import own_files, shared_files
-from ray_sched.errors import BadMessageError, RefusedError
+from ray_sched.errors import BadMessageError, OtherPythonError, RefusedError
 from ray_sched.serialization import pickling, stored_form, unpickling
 from ray_sched.serialization.arrow_arrays import read_array
 from ray_sched.serialization.json_arrays import is_missing, is_pandas, rows_of
@@ -492,6 +492,8 @@ def manager_hint(error: BaseException) -> str:
 
 
 def _not_loaded(error: Exception) -> BadMessageError:
+    if isinstance(error, OtherPythonError):
+        return OtherPythonError(*error.args)
     hint = manager_hint(error)
     if isinstance(error, ModuleNotFoundError):
         hint = (

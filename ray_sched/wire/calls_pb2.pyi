@@ -529,7 +529,7 @@ class BlobWrite(_message.Message):
     def __init__(self, blob: _Optional[_Union[_cloudburst_pb2.BlobRef, _Mapping]] = ..., key: _Optional[str] = ..., lattice_type: _Optional[int] = ..., ttl_s: _Optional[int] = ...) -> None: ...
 
 class Outcome(_message.Message):
-    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored", "cannot_load", "is_stored", "occupancy")
+    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored", "cannot_load", "is_stored", "occupancy", "needs_other_python")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         DONE: _ClassVar[Outcome.Kind]
@@ -560,6 +560,7 @@ class Outcome(_message.Message):
     CANNOT_LOAD_FIELD_NUMBER: _ClassVar[int]
     IS_STORED_FIELD_NUMBER: _ClassVar[int]
     OCCUPANCY_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_OTHER_PYTHON_FIELD_NUMBER: _ClassVar[int]
     run: int
     kind: Outcome.Kind
     value: bytes
@@ -570,7 +571,8 @@ class Outcome(_message.Message):
     cannot_load: bool
     is_stored: bool
     occupancy: int
-    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ..., cannot_load: bool = ..., is_stored: bool = ..., occupancy: _Optional[int] = ...) -> None: ...
+    needs_other_python: bool
+    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ..., cannot_load: bool = ..., is_stored: bool = ..., occupancy: _Optional[int] = ..., needs_other_python: bool = ...) -> None: ...
 
 class Report(_message.Message):
     __slots__ = ("number", "progress", "runs", "values", "outcomes", "missed", "notes")

@@ -87,6 +87,8 @@ class RunningGroup:
     def __init__(self, host: str, folder: Path) -> None:
         self.host = host
         self.folder = folder
+        self.lines: list[str] = []
+        """What the latest `up` has printed."""
         self._url = ""
 
     def up(self, *options: str) -> None:
@@ -94,6 +96,7 @@ class RunningGroup:
             patch.chdir(self.folder)
             up = Up("--host", self.host, "--executors", "1", "--kvs-path", "store.db", "--detach", *options)
         assert up.wait() == 0, up.lines
+        self.lines = up.lines
         self._url = re.findall(r"http://[\d.]+:\d+", "".join(up.lines))[0]
 
     def down(self) -> None:

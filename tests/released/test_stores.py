@@ -1,7 +1,13 @@
-"""A group starts with the store of each release, and runs what it has. See `scripts/store/fill.py`."""
+"""A group starts with the store of each release, and runs what it has. See `scripts/store/fill.py`.
+
+The stores have bytecode of Python 3.11. With that Python, all of it runs. With another one, the code of
+modules runs, and the jobs of the script wait.
+"""
 
 from __future__ import annotations
 
+import os
+import re
 import sqlite3
 import sys
 import tarfile
@@ -17,8 +23,11 @@ import pytest
 
 import ray_sched
 from ray_sched.client.client import Client
+from ray_sched.errors import OtherPythonError
+from ray_sched.wire.versions import PYTHON
 from tests.addresses import reserved
 from tests.apps.shop import RunningGroup, running_group
+from tests.commands import run
 from tests.released.write_store import host_of
 from tests.waiting import WAIT_S, eventually
 
@@ -40,6 +49,8 @@ IS_THEIR_PYTHON = sys.version_info[:2] == (3, 11)
 runs_bytecode = pytest.mark.skipif(
     not IS_THEIR_PYTHON, reason="the stores have bytecode of 3.11: run `make test-stores`"
 )
+changes_python = pytest.mark.skipif(IS_THEIR_PYTHON, reason="the stores are from this Python")
+BOTH_PYTHONS = rf"Python 3\.11.* Python {re.escape(PYTHON)}.*register .* again.* go back to Python 3\.11"
 # `make test-stores` runs all tests of each store. With another Python, CI opens only the latest.
 CASES = [
     pytest.param(each, marks=() if IS_THEIR_PYTHON or each == VERSIONS[-1] else pytest.mark.nightly)
@@ -255,6 +266,57 @@ def test_delays_schedules_limits_and_pauses(old: Opened) -> None:
         assert [*client.pauses()] == ["lengths"]
         client.resume("lengths")
     assert client.function("lengths")("tea").result(WAIT_S) == 3
+
+
+@changes_python
+def test_up_names_both_pythons(old: Opened) -> None:
+    [warning] = [line for line in old.group.lines if line.startswith("ray-sched: warning")]
+    assert re.search(BOTH_PYTHONS, warning)
+
+
+@changes_python
+def test_a_reader_of_bytecode_gets_an_error(old: Opened) -> None:
+    with pytest.raises(OtherPythonError, match=BOTH_PYTHONS):
+        old.client.get("point")
+    for name in "classes", "closure", "method", "module", "nested-dag":
+        with pytest.raises(OtherPythonError, match=BOTH_PYTHONS):
+            old.client.function(name)().result(WAIT_S)
+    with pytest.raises(ray_sched.RaySchedError, match=BOTH_PYTHONS):
+        old.client.call_dag("branches", [3]).result(WAIT_S)
+
+
+@changes_python
+def test_a_value_loads_from_the_source_of_its_module(old: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(OtherPythonError, match=BOTH_PYTHONS):
+        old.client.get("price")
+    monkeypatch.syspath_prepend(Path(__file__).with_name("scripts") / "store")
+    try:
+        assert old.client.get("price") == sys.modules["helpers"].Price(250)
+    finally:
+        sys.modules.pop("helpers", None)
+
+
+@changes_python
+def test_jobs_of_modules_run_and_those_of_the_script_wait(old: Opened) -> None:
+    client = old.since(3)
+    client.limit("gate", concurrency=100)
+    results = {"module": 15, "declared": 6, "shared": 6, "reference": len(LARGE), "app": EDITION}
+    assert {name: old.result(f"waiting {name}") for name in results} == results
+    client.run_now(old.ids["backoff"])
+    of_script = ["named", "classes", "function as argument", "closure 2", "variables", "large arguments"]
+    of_script += ["for a large result", "setup", "private setup", "dag"]
+    for id in old.ids["backoff"], old.ids["doomed"], *[old.ids[f"waiting {name}"] for name in of_script]:
+        eventually(lambda id=id: re.search(f"waits for.*{BOTH_PYTHONS}", client.future(id).why()), f"{id} waits")
+    assert re.search(BOTH_PYTHONS, run("why", old.ids["waiting named"]).stdout)
+    assert {job.id for job in client.jobs(state="failed")} == {
+        id for name, id in old.ids.items() if name.startswith("failed")
+    }
+    assert {job.id: job.attempts for job in client.jobs(state="waiting")}[old.ids["waiting named"]] == 0
+
+    client.function(lambda x: x * x, name="square")
+    assert (old.result("waiting named"), old.result("waiting for a waiting job")) == (36, 36**2)
+    client.function(lambda word: len(word), name="predict", setup=os.getpid)  # noqa: PLW0108
+    assert old.result("waiting setup") == 4
 
 
 def test_a_call_token(old: Opened) -> None:

@@ -132,15 +132,19 @@ class _HeadEvents:
         self._config = config
         self._token = token
         self._url = ""
+        self._store_warnings: list[str] = []
 
     def show(self, event: Mapping[str, Any]) -> None:
         if "part" in event:
             self._url = event["facts"].get("url", self._url).partition("?")[0]
+            self._store_warnings += starting.store_warnings(event["facts"])
         elif "ready" in event:
             lines = [f"The scheduler group on {event['ready']} is ready."]
             if self._url:
                 lines.append(f"HTTP and the web page are at {self._url}, with {self._token}.")
-            report("\n".join([*lines, *starting.warnings(self._config)]), is_ready=True)
+            report(
+                "\n".join([*lines, *starting.warnings(self._config), *self._store_warnings]), is_ready=True
+            )
         elif "stopping" in event:
             report("Stopping the group. Waiting jobs continue at its next start.")
         elif "running" in event:

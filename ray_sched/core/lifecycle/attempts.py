@@ -10,6 +10,7 @@
 | its machine is lost before it has stored a large result | is repeated if it has `retries` |
 | memory has run out: it would end the next executor, too | fails |
 | it has not started: the executor is busy or stops, or the run was lost | waits again; no attempt counts |
+| a job needs bytecode of another Python | waits; no attempt counts: see `other_python.py` |
 
 A call is not repeated after it was cancelled, or after its caller has got an item. An attempt at a DAG runs
 all of its functions. `core/backoff.py` has the delays between attempts.
@@ -201,6 +202,15 @@ class Attempts:
             self._end_as_cancelled(call, now)
         else:
             self._notices.append(ToPlace(call, first=True))
+
+    def suspend(self, call: Call, state: Delayed, now: float) -> None:
+        """Hold a call, or the whole DAG of a step, without a timer. A DAG begins again when it is resumed."""
+        whole = self._dag_runs.whole(call)
+        run = self._dag_runs.of_call(whole)
+        if call is not whole:
+            self._end_as_cancelled(call, now)
+        self._table.transition([whole], HOLD, now, state)
+        self._stop_steps(run, Cancellation.WAITING, now)
 
     def _has_client(self, call: Call) -> bool:
         """Return whether the client that has made a call still takes answers."""

@@ -15,6 +15,7 @@ from ray_sched.core.calls.states import STREAM, Ended
 from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.attempts import Attempts
+from ray_sched.core.lifecycle.other_python import OtherPythonJobs
 from ray_sched.core.runs.retry_rule import outcome_after, requested_backoff_s
 from ray_sched.core.scheduling.dispatcher import Dispatcher
 from ray_sched.errors import BadMessageError, TimeLimitError
@@ -45,6 +46,7 @@ class RunReports:
         self._leave_to_cloudburst = dispatcher.selector.leave_to_cloudburst
         self._executors = executors
         self._attempts = attempts
+        self._other_python = OtherPythonJobs(data, self._known, attempts)
 
     # --- executors ---
 
@@ -87,7 +89,8 @@ class RunReports:
             self._sessions.send_heartbeat(session)
 
     def tick(self, now: float) -> None:
-        """End the calls of executors that are gone."""
+        """End the calls of executors that are gone, and resume the jobs that have got new code."""
+        self._other_python.tick(now)
         for session, reason in self._sessions.tick(now):
             self._executors.died(session.address)
             self._on_gone(session, reason, now)
@@ -163,7 +166,8 @@ class RunReports:
             self._health.on_done([call], address, now)
         elif outcome.kind in (pb.Outcome.FAILED, pb.Outcome.MAY_RETRY):
             only_polls = requested_backoff_s(outcome.value) is not None
-            if not only_polls and not outcome.cannot_load and not self._has_rest_of_batch(call, address):
+            cannot_load = outcome.cannot_load or outcome.needs_other_python
+            if not only_polls and not cannot_load and not self._has_rest_of_batch(call, address):
                 self._health.on_failed(call, address, now)
 
     def _has_rest_of_batch(self, call: Call, address: Address) -> bool:
@@ -232,6 +236,8 @@ class RunReports:
             self._attempts.end(call, Ended(kind), _result_in(outcome), now)
         elif outcome.cannot_load and self._leave_to_cloudburst(call):
             self._attempts.give_back(call, now)
+        elif outcome.needs_other_python:
+            self._other_python.hold(call, outcome.error, now)
         else:
             if kind != pb.Outcome.CANCELLED:
                 self._stats.on_failed(outcome.function or call.header.name)

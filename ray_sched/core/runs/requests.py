@@ -127,6 +127,8 @@ class RunRequest:
     """The result, while it is on its way to the store."""
     is_started = False
     is_cancelled = False
+    is_unloadable = False
+    """True if the function was not called, because it or an argument could not be loaded."""
     is_unread = False
     """True if the caller has stopped reading the generator's items."""
     items: int | None = None

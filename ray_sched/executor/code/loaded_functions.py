@@ -32,7 +32,13 @@ from ray_sched.code.source_lines import lines_at, with_lines
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.registry import FUNCTIONS, RUN, is_private
-from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError, StoreDownError
+from ray_sched.errors import (
+    BadMessageError,
+    FunctionNotFoundError,
+    OtherPythonError,
+    RaySchedError,
+    StoreDownError,
+)
 from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.module_variables import SentVariables
@@ -71,7 +77,7 @@ OTHER_VERSION: Final = (
     "; it was pickled by another version of Python or cloudpickle: add a Cloudburst executor, or register "
     "it again with Python {}.{} and cloudpickle 2 or later"
 ).format(*sys.version_info)
-_SIGNS_OF_OTHER_VERSION: Final = "module 'cloudpickle", "TypeError: code()", "TypeError: code expected"
+_SIGNS_OF_OTHER_VERSION: Final = "module 'cloudpickle", "TypeError: code()", "OtherPythonError"
 """The errors of a pickle that names a part of an old cloudpickle, or has the code of another Python."""
 
 
@@ -81,6 +87,10 @@ class LoadError(RaySchedError):
     summary = ""
     is_cloudburst = False
     """True if a Cloudburst client has registered the function."""
+
+
+class OtherPythonLoadError(LoadError, OtherPythonError):
+    """A function needs bytecode of another Python."""
 
 
 @dataclass(frozen=True)
@@ -572,6 +582,8 @@ class Functions:
         try:
             with nesting.importing():
                 return self._set_variables(program, variables, load, version), version, variables
+        except OtherPythonError:
+            raise
         except (Exception, SystemExit):
             if (setup := _take_setup(value)) is not None:  # as for the models of Django
                 Served(print, setup, NO_SETTINGS).set_up()
@@ -627,7 +639,8 @@ def _load_error(name: str, body: bytes, cause: BaseException) -> LoadError:
         hint = "; install it where the executors run"
     elif is_cloudburst and any(sign in describe(cause) for sign in _SIGNS_OF_OTHER_VERSION):
         hint = OTHER_VERSION
-    error = LoadError(f"function {name!r} cannot be loaded: {describe(cause)}{hint}")
+    kind = OtherPythonLoadError if isinstance(cause, OtherPythonError) else LoadError
+    error = kind(f"function {name!r} cannot be loaded: {describe(cause)}{hint}")
     error.summary, error.is_cloudburst = f"it cannot be loaded ({kind_of(cause)}){hint}", is_cloudburst
     return error
 

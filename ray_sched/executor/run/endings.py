@@ -23,7 +23,7 @@ from ray_sched.core.runs.requests import CloudburstRequest, RunRequest
 from ray_sched.core.runs.retry_rule import encode_backoff, outcome_after
 from ray_sched.core.runs.run_log import RunLog
 from ray_sched.core.values.blob_names import COPY, blob_name
-from ray_sched.errors import HttpError, RaySchedError, Retry, TimeLimitError
+from ray_sched.errors import HttpError, OtherPythonError, RaySchedError, Retry, TimeLimitError
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.cloudburst.cloudburst_answers import CloudburstAnswers
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
@@ -323,11 +323,15 @@ class Endings:
         if kind == pb.Outcome.NOT_RUN and not request.is_first:  # functions before it have run
             kind, value = pb.Outcome.FAILED, value + IS_FINAL
         self.counts["errors"] += 1
-        if is_last_failure_of_job(request, kind):
+        job_waits = (
+            isinstance(error, OtherPythonError) and request.header.is_for_job and request.is_unloadable
+        )
+        if is_last_failure_of_job(request, kind) and not job_waits:
             self._log_failure(request, error)
         short = text[:MAX_ERROR_TEXT].encode(errors="replace").decode()
         outcome = pb.Outcome(kind=kind, value=value, error=short, function=request.function)
         outcome.cannot_load = isinstance(error, LoadError) and error.is_cloudburst
+        outcome.needs_other_python = job_waits
         return outcome, (text, traceback)
 
     def _log_failure(self, request: RunRequest, error: BaseException) -> None:

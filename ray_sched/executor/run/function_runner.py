@@ -12,7 +12,7 @@ import contextvars
 import math
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
@@ -20,7 +20,7 @@ from typing import Any, Final
 from ray_sched.core.calls.option_rules import SIZE_OF_ASYNC
 from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.requests import RunRequest
-from ray_sched.errors import FunctionNotFoundError, InvalidArgumentError
+from ray_sched.errors import FunctionNotFoundError, InvalidArgumentError, OtherPythonError
 from ray_sched.executor.code.django_tasks import close_connections
 from ray_sched.executor.code.loaded_functions import LoadedFunction
 from ray_sched.executor.code.program_modules import CannotShareError
@@ -123,6 +123,7 @@ class FunctionRunner:
         except CannotShareError:
             raise
         except BaseException as error:
+            request.is_unloadable = True
             return Failed(error)
         if running.is_abandoned:
             return None
@@ -130,6 +131,7 @@ class FunctionRunner:
             parts.reports.progress(request, cb.Progress(is_start=True))
         parts.prints.set_level(header.prints)
         if isinstance(given, Failed):
+            request.is_unloadable = True
             return given
         work = partial(self._call, request, function, loaded.library, given)
         if header.traceparent and not _runs_in_loop(request, function):
@@ -169,10 +171,13 @@ class FunctionRunner:
         except CannotShareError:
             raise
         except BaseException as error:
+            for request in requests:
+                request.is_unloadable = True
             return [Failed(error) for _ in requests]
         if running.is_abandoned:
             return []
-        for request in requests:
+        for request, each in zip(requests, prepared, strict=True):
+            request.is_unloadable = isinstance(each, Failed)
             if request.header.has_limit:
                 parts.reports.progress(request, cb.Progress(is_start=True))
         parts.prints.set_level(first.header.prints)
@@ -198,11 +203,8 @@ class FunctionRunner:
         if parts.settings.cores:  # imports outlast the call, so they must not see its size
             parts.settings.use_cores(None)
         is_shared = parts.load.waits or parts.async_calls.all
-        if is_shared and not request.position:
-            # All functions of a chain must be able to run here. Only now can it still go elsewhere.
-            for name, code in zip(header.functions[1:], header.codes[1:], strict=False):
-                with suppress(Exception):  # the error comes when it is this function's turn
-                    parts.functions.get(name, code)
+        if (is_shared or header.is_for_job) and not request.position:
+            self._load_rest_of_chain(request)
         try:
             loaded = parts.functions.enter(request.function, header.codes[request.position], header.body)
         except (FunctionNotFoundError, MissingCodeError) as error:
@@ -223,6 +225,16 @@ class FunctionRunner:
             with parts.unlocked:
                 request.given = (handed_over(request.given[0], earlier, loaded.version, has_arguments),)
         return function, loaded
+
+    def _load_rest_of_chain(self, request: RunRequest) -> None:
+        """Check that all functions of a chain can run here. Only now can it still go elsewhere, or wait."""
+        for name, code in zip(request.header.functions[1:], request.header.codes[1:], strict=False):
+            try:
+                self._parts.functions.get(name, code)
+            except OtherPythonError:
+                raise
+            except Exception:  # the error comes when it is this function's turn
+                continue
 
     def _converted(
         self, request: RunRequest, given: Prepared, running: RunningFunction, *, is_of_dag: bool
