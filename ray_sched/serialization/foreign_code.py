@@ -1,6 +1,6 @@
 """Replaces *foreign* bytecode while a pickle loads: that of another version of Python, which must never run.
 
-- A class of a module is imported.
+- A class of a module is imported. For a class of a script, the reader's own of that name is used.
 - A function of a module gets its code from the module's source. It keeps the variables that were sent with
   it. This includes closures, and so the wrappers of this package (`pickling.by_value`). Stored wrappers thus
   run today's code: if a wrapper's free variable changes its meaning, it needs a new name.

@@ -356,5 +356,11 @@ class _ForeignUnpickler(_Unpickler):
     def _existing_class(self, module: str, name: str, identity: str, marks: Mapping[str, Any]) -> type | None:
         if (cls := super()._existing_class(module, name, identity, marks)) is not None:
             return cls
-        named = None if marks.get(pickling.IS_LOCAL) else pickling.find_in(imported(module), name)
+        if marks.get(pickling.IS_LOCAL):
+            return None
+        if module == "__main__" and self._running is not None:  # its function was registered again
+            named = self._running.named.get(name)
+            self._count_use()
+        else:
+            named = pickling.find_in(imported(module), name)
         return named if isinstance(named, type) else None

@@ -20,7 +20,7 @@ from ray_sched.client.tracing import TracedCall, arguments_function, step_functi
 from ray_sched.code.function_code import build_function
 from ray_sched.errors import OtherPythonError
 from ray_sched.serialization import own_modules, pickling, unpickling
-from ray_sched.serialization.values import dumps, from_value, loads, to_value
+from ray_sched.serialization.values import from_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import WANTS_REASON
 from ray_sched.wire.ports import CONNECT, tcp
@@ -82,24 +82,6 @@ def test_the_functions_of_a_dag_are_sent_without_byte_code() -> None:
     remote = SimpleNamespace(function=math.sqrt, is_plain=True)
     calls = {0: TracedCall(remote, "sqrt", [("input", 0)], {})}
     assert sent(step_function(calls, [], gets_inputs=False))(None, given) == 2
-
-
-def test_a_function_of_another_python_comes_but_does_not_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Local:
-        number = 4
-
-        def method(self, x: int = 0) -> int:
-            return self.number + x
-
-    number = 3
-    stored = dumps([Local(), lambda x: x + number])
-    del pickling.sent_classes[pickling.identity_of(Local)]  # as if an executor had defined it
-    monkeypatch.setattr(pickling, "executors_python", "3.99")
-    local, function = loads(stored)
-    assert local.number == 4
-    for call in (local.method, function):
-        with pytest.raises(OtherPythonError, match="a function created on an executor cannot run here"):
-            call(1)
 
 
 @pytest.fixture

@@ -87,6 +87,15 @@ def unpack(version: str, folder: Path) -> None:
                 store.execute(f"UPDATE {table} SET {column} = {column} + ? WHERE {column} > 0", (age_s,))
 
 
+def wait_until_held(group: RunningGroup, id: str) -> None:
+    """Wait until a job waits for its Python."""
+
+    def why() -> str:
+        return " ".join(group.http(f"/api/calls/{id}")["why"])
+
+    eventually(lambda: re.search(f"waits for.*{BOTH_PYTHONS}", why()), f"{id} waits", details=why)
+
+
 @pytest.fixture(scope="module", params=CASES)
 def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Opened]:
     folder, host = tmp_path_factory.mktemp("old"), host_of(request.param)
@@ -306,7 +315,7 @@ def test_jobs_of_modules_run_and_those_of_the_script_wait(old: Opened) -> None:
     of_script = ["named", "classes", "function as argument", "closure 2", "variables", "large arguments"]
     of_script += ["for a large result", "setup", "private setup", "dag"]
     for id in old.ids["backoff"], old.ids["doomed"], *[old.ids[f"waiting {name}"] for name in of_script]:
-        eventually(lambda id=id: re.search(f"waits for.*{BOTH_PYTHONS}", client.future(id).why()), f"{id} waits")
+        wait_until_held(old.group, id)
     assert re.search(BOTH_PYTHONS, run("why", old.ids["waiting named"]).stdout)
     assert {job.id for job in client.jobs(state="failed")} == {
         id for name, id in old.ids.items() if name.startswith("failed")
