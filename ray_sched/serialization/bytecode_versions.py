@@ -52,7 +52,7 @@ _SIGNS: Final = (
     ("3.11", re.compile(rb"(?s)(?>(?:..)*?[\x72\x73\x80\x81].)(?:..)*?[\xad-\xb0]")),
 )
 
-_has_code: Final = re.compile(b"CodeType").search
+_CODE_TYPE: Final = re.compile(b"CodeType")
 _FRAME: Final = rb"(?:\x95.{8})?"
 _CODE_ARGUMENTS: Final = re.compile(
     rb"(?s)\(%b(?:(?:K.|M..|J....)%b){5,6}(?:C(.)|B(....))" % (_FRAME, _FRAME)
@@ -75,12 +75,21 @@ def runs_here(python: str) -> bool:
 
 def other_python_in(pickles: Iterable[bytes | memoryview]) -> str:
     """Return the version of Python whose bytecode is in these pickles and cannot run here; "" if none is."""
-    found = set()
-    for body in filter(_has_code, pickles):
-        for match in _CODE_ARGUMENTS.finditer(body):
-            length = int.from_bytes(match[1] or match[2], "little")
-            found.add(python_of(bytes(body[match.end() : match.end() + length])))
-    return min((python for python in found if not runs_here(python)), key=len, default="")
+    # A pickle names the type once, before its first code. It may contain further pickles.
+    found = {_python_after(body, name.end()) for body in pickles for name in _CODE_TYPE.finditer(body)}
+    return min((python for python in found if python and not runs_here(python)), key=len, default="")
+
+
+def _python_after(body: bytes | memoryview, start: int) -> str:
+    """Return the version of the first code from `start` on that has a single one; "" if there is no code."""
+    python = ""
+    for match in _CODE_ARGUMENTS.finditer(body, start):
+        length = int.from_bytes(match[1] or match[2], "little")
+        found = python_of(bytes(body[match.end() : match.end() + length]))
+        if found in _ALIKE.split() or (found != _ALIKE and not python):
+            return found
+        python = _ALIKE
+    return python
 
 
 def warning_of_store(python: str) -> str:

@@ -18,6 +18,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from ray_sched.errors import OtherPythonError
+from ray_sched.serialization import pickling
 from ray_sched.serialization.bytecode_versions import python_of, runs_here
 from ray_sched.wire.versions import PYTHON
 
@@ -41,6 +42,8 @@ class _Sent(NamedTuple):
 
 
 def other_python_error(name: str, python: str) -> OtherPythonError:
+    if pickling.executors_python in python.split():
+        return pickling.other_python(f"their function {name} cannot run here")
     return OtherPythonError(
         f"{name} exists only as bytecode of Python {python}, which Python {PYTHON} cannot run: register the "
         f"function or store the value again, or go back to Python {python}"
@@ -124,7 +127,8 @@ class ForeignCode:
         The methods that were sent with an imported class are stand-ins that nothing refers to. `made` has the
         ids of the functions and classes that the pickle has created. The search enters no others.
         """
-        to_visit, seen = [*loaded], set[int]()
+        to_visit = [*loaded] if self._sent else []
+        seen: set[int] = set()
         while to_visit:
             each = to_visit.pop()
             if id(each) in self._sent:

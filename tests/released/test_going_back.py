@@ -11,7 +11,7 @@ from tests import commands
 from tests.addresses import module_address
 from tests.apps.shop import running_group
 from tests.deploy.played.image import OTHER_PYTHON
-from tests.released.test_stores import VERSIONS, changes_python, unpack, wait_until_held
+from tests.released.old_stores import VERSIONS, changes_python, unpack, wait_until_held
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster, changes_python]

@@ -8,13 +8,9 @@ from __future__ import annotations
 
 import os
 import re
-import sqlite3
 import sys
-import tarfile
-import time
 import urllib.error
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,33 +20,27 @@ import pytest
 import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.errors import OtherPythonError
-from ray_sched.wire.versions import PYTHON
 from tests.addresses import reserved
 from tests.apps.shop import RunningGroup, running_group
 from tests.commands import run
+from tests.released.old_stores import (
+    BOTH_PYTHONS,
+    IS_THEIR_PYTHON,
+    VERSIONS,
+    changes_python,
+    unpack,
+    wait_until_held,
+)
 from tests.released.write_store import host_of
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
-STORES = Path(__file__).with_name("stores")
-VERSIONS = sorted(file.name.removesuffix(".tar.xz") for file in STORES.iterdir())
 LARGE = b"ab" * (1 << 20)
 EDITION = "edition 2", "2"
-TIMES = {
-    "expiries": ["unix_s"],
-    "uses": ["unix_s"],
-    "limit_starts": ["unix_s"],
-    "schedules": ["next_at"],
-    "jobs": ["accepted_at", "due_at", "started_at", "ended_at", "expires_at"],
-}
-
-IS_THEIR_PYTHON = sys.version_info[:2] == (3, 11)
 runs_bytecode = pytest.mark.skipif(
     not IS_THEIR_PYTHON, reason="the stores have bytecode of 3.11: run `make test-stores`"
 )
-changes_python = pytest.mark.skipif(IS_THEIR_PYTHON, reason="the stores are from this Python")
-BOTH_PYTHONS = rf"Python 3\.11.* Python {re.escape(PYTHON)}.*register .* again.* go back to Python 3\.11"
 # `make test-stores` runs all tests of each store. With another Python, CI opens only the latest.
 CASES = [
     pytest.param(each, marks=() if IS_THEIR_PYTHON or each == VERSIONS[-1] else pytest.mark.nightly)
@@ -73,27 +63,6 @@ class Opened(NamedTuple):
 
     def result(self, name: str) -> Any:
         return self.client.future(self.ids[name]).result(WAIT_S)
-
-
-def unpack(version: str, folder: Path) -> None:
-    """Unpack a store as if it had just been written, so that nothing in it has expired."""
-    with tarfile.open(STORES / f"{version}.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
-        age_s = time.time() - archive.getmember("store.db").mtime
-    with closing(sqlite3.connect(folder / "store.db")) as store, store:
-        tables = {name for (name,) in store.execute("SELECT name FROM sqlite_master")}
-        for table in tables & TIMES.keys():
-            for column in TIMES[table]:
-                store.execute(f"UPDATE {table} SET {column} = {column} + ? WHERE {column} > 0", (age_s,))
-
-
-def wait_until_held(group: RunningGroup, id: str) -> None:
-    """Wait until a job waits for its Python."""
-
-    def why() -> str:
-        return " ".join(group.http(f"/api/calls/{id}")["why"])
-
-    eventually(lambda: re.search(f"waits for.*{BOTH_PYTHONS}", why()), f"{id} waits", details=why)
 
 
 @pytest.fixture(scope="module", params=CASES)

@@ -161,6 +161,7 @@ def test_an_argument_gets_the_class_of_the_function_that_was_registered_again(
     monkeypatch.delattr(sys.modules["__main__"], "Point")
     version = unpickling.Version(named={"Point": new["Point"]})
     monkeypatch.setattr(unpickling, "running", lambda: version)
+    monkeypatch.setattr(unpickling, "on_copy", lambda *_: None)
     assert type(loads(stored)) is new["Point"]
 
 
@@ -173,5 +174,5 @@ def test_a_program_gets_the_data_but_not_the_code_of_executors_with_another_pyth
     point, shift = loads(stored)
     assert point.x == 4
     for call in point.shifted, shift:
-        with pytest.raises(OtherPythonError, match=BOTH):
+        with pytest.raises(OtherPythonError, match=f"has Python {PYTHON} and the executors have {OTHER}"):
             call()

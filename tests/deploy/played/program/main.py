@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from prices import Price, TooExpensive, inner, python
+from prices import Price, TooExpensive, generated, inner, python
 
 import ray_sched
 from ray_sched.errors import OtherPythonError
@@ -24,7 +24,8 @@ with ray_sched.connect(sys.argv[1]) as client:
     theirs = client.submit(python).result(60)
     assert theirs != python()
     assert refused(client.submit, lambda: 1)
-    assert refused(client.submit(inner).result(60))
+    assert client.submit(inner).result(60)() == 1
+    assert refused(client.submit(generated).result(60))
 
     price = Price(3)
     assert client.submit(price.doubled).result(60) == Price(6)

@@ -30,3 +30,9 @@ def python(_: object = None) -> tuple[int, int]:
 
 def inner() -> Callable[[], int]:
     return lambda: 1
+
+
+def generated() -> Callable[[], int]:
+    """Return a function that has no source."""
+    function: Callable[[], int] = eval("lambda: 2", {"__name__": "__main__"})
+    return function
