@@ -25,33 +25,7 @@ from ray_sched.wire.versions import PYTHON
 
 OTHER, RESUME = ("3.14", b"\x80\0") if PYTHON == "3.13" else ("3.13", b"\x95\0")
 BOTH = f"bytecode of Python {OTHER}, which Python {PYTHON} cannot run: .* go back to Python {OTHER}"
-SOURCE = """
-import dataclasses, functools
-
-RATE = 1
-
-@dataclasses.dataclass
-class Price:
-    cents: int
-
-def doubling(function):
-    @functools.wraps(function)
-    def wrapper(*args):
-        return 2 * function(*args)
-    return wrapper
-
-@doubling
-def taxed(price):
-    return price.cents * RATE
-
-def scaled_by(factor):
-    return lambda x: factor * x
-
-async def slowly(x):
-    return x
-
-UP, DOWN = lambda x: x + 1, lambda x: x - 1
-"""
+SOURCE = (Path(__file__).with_name("scripts") / "foreign_prices.py").read_text()
 SCRIPT = """
 class Point:
     x = 4
