@@ -1,14 +1,16 @@
-"""A group starts with the store of each release, and runs what it has. See `scripts/store/fill.py`."""
+"""A group starts with the store of each release, and runs what it has. See `scripts/store/fill.py`.
+
+The stores have bytecode of Python 3.11. With that Python, all of it runs. With another one, the code of
+modules runs, and the jobs of the script wait.
+"""
 
 from __future__ import annotations
 
-import sqlite3
+import os
+import re
 import sys
-import tarfile
-import time
 import urllib.error
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,26 +19,25 @@ import pytest
 
 import ray_sched
 from ray_sched.client.client import Client
+from ray_sched.errors import OtherPythonError
 from tests.addresses import reserved
 from tests.apps.shop import RunningGroup, running_group
+from tests.commands import run
+from tests.released.old_stores import (
+    BOTH_PYTHONS,
+    IS_THEIR_PYTHON,
+    VERSIONS,
+    changes_python,
+    unpack,
+    wait_until_held,
+)
 from tests.released.write_store import host_of
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
-STORES = Path(__file__).with_name("stores")
-VERSIONS = sorted(file.name.removesuffix(".tar.xz") for file in STORES.iterdir())
 LARGE = b"ab" * (1 << 20)
 EDITION = "edition 2", "2"
-TIMES = {
-    "expiries": ["unix_s"],
-    "uses": ["unix_s"],
-    "limit_starts": ["unix_s"],
-    "schedules": ["next_at"],
-    "jobs": ["accepted_at", "due_at", "started_at", "ended_at", "expires_at"],
-}
-
-IS_THEIR_PYTHON = sys.version_info[:2] == (3, 11)
 runs_bytecode = pytest.mark.skipif(
     not IS_THEIR_PYTHON, reason="the stores have bytecode of 3.11: run `make test-stores`"
 )
@@ -62,18 +63,6 @@ class Opened(NamedTuple):
 
     def result(self, name: str) -> Any:
         return self.client.future(self.ids[name]).result(WAIT_S)
-
-
-def unpack(version: str, folder: Path) -> None:
-    """Unpack a store as if it had just been written, so that nothing in it has expired."""
-    with tarfile.open(STORES / f"{version}.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
-        age_s = time.time() - archive.getmember("store.db").mtime
-    with closing(sqlite3.connect(folder / "store.db")) as store, store:
-        tables = {name for (name,) in store.execute("SELECT name FROM sqlite_master")}
-        for table in tables & TIMES.keys():
-            for column in TIMES[table]:
-                store.execute(f"UPDATE {table} SET {column} = {column} + ? WHERE {column} > 0", (age_s,))
 
 
 @pytest.fixture(scope="module", params=CASES)
@@ -255,6 +244,57 @@ def test_delays_schedules_limits_and_pauses(old: Opened) -> None:
         assert [*client.pauses()] == ["lengths"]
         client.resume("lengths")
     assert client.function("lengths")("tea").result(WAIT_S) == 3
+
+
+@changes_python
+def test_up_names_both_pythons(old: Opened) -> None:
+    [warning] = [line for line in old.group.lines if line.startswith("ray-sched: warning")]
+    assert re.search(BOTH_PYTHONS, warning)
+
+
+@changes_python
+def test_a_reader_of_bytecode_gets_an_error(old: Opened) -> None:
+    with pytest.raises(OtherPythonError, match=BOTH_PYTHONS):
+        old.client.get("point")
+    for name in "classes", "closure", "method", "module", "nested-dag":
+        with pytest.raises(OtherPythonError, match=BOTH_PYTHONS):
+            old.client.function(name)().result(WAIT_S)
+    with pytest.raises(ray_sched.RaySchedError, match=BOTH_PYTHONS):
+        old.client.call_dag("branches", [3]).result(WAIT_S)
+
+
+@changes_python
+def test_a_value_loads_from_the_source_of_its_module(old: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(OtherPythonError, match=BOTH_PYTHONS):
+        old.client.get("price")
+    monkeypatch.syspath_prepend(Path(__file__).with_name("scripts") / "store")
+    try:
+        assert old.client.get("price") == sys.modules["helpers"].Price(250)
+    finally:
+        sys.modules.pop("helpers", None)
+
+
+@changes_python
+def test_jobs_of_modules_run_and_those_of_the_script_wait(old: Opened) -> None:
+    client = old.since(3)
+    client.limit("gate", concurrency=100)
+    results = {"module": 15, "declared": 6, "shared": 6, "reference": len(LARGE), "app": EDITION}
+    assert {name: old.result(f"waiting {name}") for name in results} == results
+    client.run_now(old.ids["backoff"])
+    of_script = ["named", "classes", "function as argument", "closure 2", "variables", "large arguments"]
+    of_script += ["for a large result", "setup", "private setup", "dag"]
+    for id in old.ids["backoff"], old.ids["doomed"], *[old.ids[f"waiting {name}"] for name in of_script]:
+        wait_until_held(old.group, id)
+    assert re.search(BOTH_PYTHONS, run("why", old.ids["waiting named"]).stdout)
+    assert {job.id for job in client.jobs(state="failed")} == {
+        id for name, id in old.ids.items() if name.startswith("failed")
+    }
+    assert {job.id: job.attempts for job in client.jobs(state="waiting")}[old.ids["waiting named"]] == 0
+
+    client.function(lambda x: x * x, name="square")
+    assert (old.result("waiting named"), old.result("waiting for a waiting job")) == (36, 36**2)
+    client.function(lambda word: len(word), name="predict", setup=os.getpid)  # noqa: PLW0108
+    assert old.result("waiting setup") == 4
 
 
 def test_a_call_token(old: Opened) -> None:
