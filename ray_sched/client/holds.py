@@ -10,10 +10,10 @@ import contextlib
 import itertools
 import math
 import time
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, NamedTuple
-from weakref import WeakValueDictionary
 
 from ray_sched.basics.locks import new_lock
 from ray_sched.basics.sleeping import sleep
@@ -52,7 +52,7 @@ class ClientHolds:
         self._folder = folder_of_program(router.member.program)
         self._numbers = itertools.count()
         self._lock = new_lock()
-        self._in_use = WeakValueDictionary[str, Hold]()
+        self._in_use = weakref.WeakValueDictionary[str, Hold]()
         self._stored: dict[str, _Stored] = {}
         """The values that have a hold key, by their store keys."""
         self._unused: list[str] = []
@@ -67,7 +67,7 @@ class ClientHolds:
         with self._lock:
             if (hold := self._in_use.get(key)) is None:
                 hold = self._in_use[key] = Hold(key, self._lasting)
-                when_unused(hold, partial(self._on_unused, key))
+                when_unused(hold, partial(_on_unused, weakref.ref(self), key))
             if key not in self._stored:
                 self._stored[key] = _Stored(f"{self._folder}{next(self._numbers)}", None)
             holder, stored_in = self._stored[key]
@@ -113,7 +113,7 @@ class ClientHolds:
         calls_may_hold_values = len(self._in_use) > 1 and bool(self._router.unfinished())
         return is_freeing or (calls_may_hold_values and not is_stalled)
 
-    def _on_unused(self, key: str) -> None:
+    def on_unused(self, key: str) -> None:
         with self._lock:
             if key in self._stored and self._stored[key].renewal is None and key not in self._in_use:
                 del self._stored[key]  # if the store has it after all, the program's end drops it
@@ -130,18 +130,17 @@ class ClientHolds:
             self._unused = []
         if dropped:
             self._dropped_at = time.monotonic()
-        if not self._has_holders:
-            self._remove_shared(keys)
-            return
-        for holders in in_slices([each.holder for each in dropped.values()], MAX_NAMES):
-            self._router.member.channel.drop_holds(holders)
-
-    def _remove_shared(self, keys: list[str]) -> None:
-        """Remove the shared values that nobody else may use. Other programs may have the same code."""
-        own = [key for key in keys if key.startswith(SHARED_VALUES) and key not in self._lasting]
+        if self._has_holders:
+            for holders in in_slices([each.holder for each in dropped.values()], MAX_NAMES):
+                self._router.member.channel.drop_holds(holders)
+        else:
+            with contextlib.suppress(RaySchedError):
+                self._contact.kvs.remove_future(*self._only_own(keys))
         self._lasting.difference_update(keys)
-        with contextlib.suppress(RaySchedError):
-            self._contact.kvs.remove_future(*own)
+
+    def _only_own(self, keys: Iterable[str]) -> list[str]:
+        """Return the shared values that nobody else may use. Other programs may have the same code."""
+        return [key for key in keys if key.startswith(SHARED_VALUES) and key not in self._lasting]
 
     def _renew(self) -> None:
         self._call_later(RENEW_S, self._renew)
@@ -154,6 +153,11 @@ class ClientHolds:
         if self._has_holders and self._is_planned and not self._contact.is_program:  # else it says goodbye
             self._router.member.channel.drop_holds([self._folder])
         elif not self._has_holders and not self._router.unfinished():
-            own = [key for key in self._stored.copy() if key.startswith(SHARED_VALUES)]
             with contextlib.suppress(RaySchedError):
-                self._contact.kvs.remove(*{*own} - self._lasting)
+                self._contact.kvs.remove(*self._only_own(self._stored.copy()))
+
+
+def _on_unused(of_client: weakref.ref[ClientHolds], key: str) -> None:
+    """The reference is weak, because a client refers to some of its holds, and would never be freed."""
+    if (holds := of_client()) is not None:
+        holds.on_unused(key)

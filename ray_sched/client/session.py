@@ -187,6 +187,8 @@ class Session:
 
     def register_message(self, message: cb.Function, timeout_s: float | None = None) -> Hold | None:
         """Register a function. If its name identifies its content, return its hold, and upload it once."""
+        if not message.expires:  # no later call of this client may find out
+            self.renew_if_lost([message])
         of_sources = self.register_program(message, timeout_s)
         if message.expires:
             return self.holds.hold(FUNCTIONS + message.name, partial(self._register, message, timeout_s))
@@ -382,8 +384,10 @@ class Session:
         now = time.monotonic()
         if now < self._found_at.get(name, -RESTART_S) + RESTART_S or self._is_in_callback():
             return
+        # A new version skips the upload of the parts that it has in common with earlier ones.
+        keys = {FUNCTIONS + name, *(hold.key for hold in self.latest_parts if register is not None)}
         try:
-            exists = self._kvs.existing([FUNCTIONS + name])
+            exists = len(self._kvs.existing(keys)) == len(keys)
         except AccessDeniedError:
             raise
         except TimedOutError as error:

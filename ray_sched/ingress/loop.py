@@ -435,7 +435,7 @@ class IngressLoop:
         for act in self.mailbox.take():
             act(now)
         self._has_written_jobs = self.calls.jobs.close(now)
-        if self._config.kvs.path and self.calls.startup.is_restored:
+        if (self._config.kvs.path or self._config.join) and self.calls.startup.is_restored:
             self.calls.holds.finish(now)
             self.writer.finish(LAST_WRITES_S)
         self.calls.save()

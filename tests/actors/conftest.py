@@ -33,7 +33,7 @@ def machine(
 ) -> Iterator[Machine]:
     def noting(kvs: KvsClient, put: Any, key: str, *rest: Any) -> None:
         machine.written += [key] * key.startswith(GIVEN)
-        put(kvs, key, *rest)
+        put(kvs, key, *rest, **links)
 
     own_files._by_sample.clear()  # an earlier test's files can be reused until they are collected
     with ExitStack() as stack:

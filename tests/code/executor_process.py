@@ -37,6 +37,7 @@ _bodies: dict[str, bytes] = {}
 _session: Any = SimpleNamespace(
     peer=Peer(),
     environment=SentEnvironment(),
+    latest_parts=(),
     register_program=lambda message: None,
     register_message=lambda message: _bodies.update({message.name: message.body}),
     router=SimpleNamespace(renewals=SimpleNamespace(number=0)),

@@ -27,6 +27,7 @@ from joblib import Parallel, delayed
 import ray_sched
 from ray_sched.blobs import shared_files
 from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.core.calls.holders import folder_of_program
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import ports
 from tests.namespaces import ELSEWHERE
@@ -130,16 +131,17 @@ def test_the_functions_of_a_chain_change_only_their_own_arrays(client):
 def test_over_one_connection_the_data_is_one_shared_value(group, monkeypatch):
     keys, put, array = [], KvsClient.put_expiring, new()
 
-    def noting(kvs, key, value, *rest):
+    def noting(kvs, key, value, *rest, **links):
         keys.extend([key] * (len(value) >= array.nbytes))
-        put(kvs, key, value, *rest)
+        put(kvs, key, value, *rest, **links)
 
     monkeypatch.setattr(KvsClient, "put_expiring", noting)
     with ray_sched.connect(group) as other:
         with ray_sched.connect(f"{group}:{ports.RELAY}", timeout_s=60) as client, client.joblib():
             assert Parallel()(delayed(np.take)(array, x) for x in range(20)) == [*array[:20]]
             assert len(keys) == 1 and keys[0].startswith(SHARED_VALUES)
-            other.kvs.remove(keys[0])  # as after a restart of the store, while the machine has a copy or not
+            other.kvs.remove(folder_of_program(client.calls.program))  # as after a restart of the store
+            eventually(lambda: not other.kvs.existing(keys))
             assert client.submit(np.take, array, 1).result() == array[1]
             array = new()
             assert [client.submit(np.take, array, x).result() for x in range(9)] == [*array[:9]]

@@ -9,6 +9,7 @@ import pytest
 import ray_sched
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.cli import group_status
+from ray_sched.core.calls.holders import folder_of_program
 from ray_sched.kvs.client import KvsClient
 from tests.system.conftest import HOST
 from tests.waiting import eventually
@@ -57,6 +58,7 @@ def test_a_value_stays_as_long_as_its_object_or_a_call(client):
 def test_values_end_with_their_client(client):
     with ray_sched.connect(HOST) as other:
         data = other.share("short")
+    eventually(lambda: not is_stored(client, data.key))
     with pytest.raises(ray_sched.KeyMissingError, match="share it again"):
         client.submit(len, data).result(60)
 
@@ -64,10 +66,10 @@ def test_values_end_with_their_client(client):
 def test_a_large_variable_of_many_functions_is_uploaded_once(client, monkeypatch):
     uploads, put = [], KvsClient.put_file
 
-    def noting(kvs, key, content, ttl_s):
+    def noting(kvs, key, content, ttl_s, **links):
         if len(content.whole) >= 8_000_000:
             uploads.append(key)
-        put(kvs, key, content, ttl_s)
+        put(kvs, key, content, ttl_s, **links)
 
     monkeypatch.setattr(KvsClient, "put_file", noting)
     array = np.arange(1_000_000) + 1
@@ -75,7 +77,8 @@ def test_a_large_variable_of_many_functions_is_uploaded_once(client, monkeypatch
     assert len(uploads) == 1
     array[0] = 7
     assert client.submit(lambda: int(array[0])).result(60) == 7
-    client.delete(uploads[-1])  # as the store does if it needs capacity
+    client.kvs.remove(folder_of_program(client.calls.program))  # as if the program was taken for dead
+    eventually(lambda: not client.kvs.existing(uploads))
     for cached in shared_folder().glob(f"cache-*/*{uploads[-1][-32:]}"):
         cached.unlink(missing_ok=True)
     assert client.submit(lambda: int(array[1])).result(60) == 2

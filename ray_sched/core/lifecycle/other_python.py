@@ -13,6 +13,7 @@ from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.states import Delayed
 from ray_sched.core.catalog.known_functions import KnownFunctions
+from ray_sched.core.catalog.registry import dag_of_arguments
 from ray_sched.core.lifecycle.attempts import Attempts
 
 UNUSED_S: Final = 60.0
@@ -41,6 +42,11 @@ class OtherPythonJobs:
         self._known = known
         self._attempts = attempts
         self._waiting: dict[Target, _Waiting] = {}
+
+    def may_wait(self, call: Call) -> bool:
+        """Return False if a function of the job's DAG has run. Beginning again would be a further attempt."""
+        steps = self._dag_runs.steps_of(self._dag_runs.whole(call))
+        return not any(step.has_succeeded and not dag_of_arguments(step.header.name) for step in steps)
 
     def hold(self, call: Call, reason: str, now: float) -> None:
         """Hold a job whose run, or that of one of its steps, has not started."""

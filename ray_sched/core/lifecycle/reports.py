@@ -236,7 +236,7 @@ class RunReports:
             self._attempts.end(call, Ended(kind), _result_in(outcome), now)
         elif outcome.cannot_load and self._leave_to_cloudburst(call):
             self._attempts.give_back(call, now)
-        elif outcome.needs_other_python:
+        elif outcome.needs_other_python and self._other_python.may_wait(call):
             self._other_python.hold(call, outcome.error, now)
         else:
             if kind != pb.Outcome.CANCELLED:

@@ -323,9 +323,8 @@ class Endings:
         if kind == pb.Outcome.NOT_RUN and not request.is_first:  # functions before it have run
             kind, value = pb.Outcome.FAILED, value + IS_FINAL
         self.counts["errors"] += 1
-        job_waits = (
-            isinstance(error, OtherPythonError) and request.header.is_for_job and request.is_unloadable
-        )
+        has_not_begun = request.is_unloadable and not request.position
+        job_waits = isinstance(error, OtherPythonError) and request.header.is_for_job and has_not_begun
         if is_last_failure_of_job(request, kind) and not job_waits:
             self._log_failure(request, error)
         short = text[:MAX_ERROR_TEXT].encode(errors="replace").decode()

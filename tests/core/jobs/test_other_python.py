@@ -37,7 +37,7 @@ def refuse_all(head: Head) -> None:
         Head.restart_ingress,
         Head.lose_power,
         lambda head: head.ask(head.handler.jobs.on_run_now, jobs_pb2.RunNow(ids=["job"])),
-        lambda head: [head.handler.on_registered(name) for name in ("f", "b")],
+        lambda head: [head.handler.on_registered(name) for name in ("f", "a")],
     ],
     ids=["down and up", "restart", "power loss", "run now", "registration"],
 )
@@ -46,8 +46,6 @@ def test_the_job_waits_without_using_an_attempt(
     head: Head, name: str, remedy: Callable[[Head], object]
 ) -> None:
     head.submit("job", name=name)
-    if name == DIAMOND:
-        head.finish()
     refuse_all(head)
     head.handler.on_registered("unrelated")
     head.later(HOUR)
@@ -58,6 +56,13 @@ def test_the_job_waits_without_using_an_attempt(
     head.later(1)
     head.finish_all()
     assert head.states() == {"job": ("done", 1)}
+
+
+def test_a_dag_that_has_begun_fails_instead_of_running_a_function_twice(head: Head) -> None:
+    head.submit("job", name=DIAMOND)
+    head.finish()
+    refuse_all(head)
+    assert head.states() == {"job": ("failed", 1)}
 
 
 def test_a_registration_during_the_run_is_not_missed(head: Head) -> None:
