@@ -59,6 +59,8 @@ class ClientHolds:
         self._lasting: set[str] = set()
         """Without holders in the store: the values that others may use after this client."""
         self._dropped_at = -math.inf
+        self._full_since = math.inf
+        """When the store refused the first upload since the last successful one."""
         self._is_planned = False
 
     def hold(self, key: str, upload: Upload) -> Hold:
@@ -80,6 +82,16 @@ class ClientHolds:
             self._stored[key] = _Stored(holder, renewal)
         return hold
 
+    def adopt(self, key: str) -> Hold | None:
+        """Return a hold on a value that another client has uploaded. This does not wait for the store."""
+
+        def write(*, ttl_s: int, holder: str) -> None:
+            self._contact.kvs.hold_future({holder: [key]}, LEASE_S)
+
+        with contextlib.suppress(RaySchedError):
+            return self.hold(key, write) if self._has_holders else None
+        return None
+
     def is_stored(self, key: str) -> bool:
         """Return whether `hold` would skip the upload."""
         stored = self._stored.get(key)
@@ -96,20 +108,21 @@ class ClientHolds:
 
     def _when_there_is_space(self, upload: Callable[[], object]) -> None:
         """Upload a value. If the store is full, wait while this client's other values are being freed."""
-        began = time.monotonic()
         while True:
             try:
                 upload()
+                self._full_since = math.inf
                 return
             except StoreFullError:
-                if not self._may_get_space(began):
+                self._full_since = min(self._full_since, time.monotonic())
+                if not self._may_get_space():
                     raise
             sleep(POLL_S)
 
-    def _may_get_space(self, since: float) -> bool:
+    def _may_get_space(self) -> bool:
         now = time.monotonic()
         is_freeing = len(self._stored) > len(self._in_use) or now < self._dropped_at + FREED_S
-        is_stalled = now >= max(since, self._dropped_at) + STALLED_S
+        is_stalled = now >= max(self._full_since, self._dropped_at) + STALLED_S
         calls_may_hold_values = len(self._in_use) > 1 and bool(self._router.unfinished())
         return is_freeing or (calls_may_hold_values and not is_stalled)
 

@@ -9,8 +9,8 @@ import itertools
 import pickle
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
-from weakref import WeakValueDictionary
+from typing import Any, Final, Generic, TypeVar
+from weakref import WeakSet, WeakValueDictionary
 
 from ray_sched.basics.locks import new_lock
 from ray_sched.blobs.own_files import OwnFile
@@ -33,9 +33,11 @@ class Shared(Generic[T]):
     code: frozenset[Any] = frozenset()
     """Internal: the program's functions and classes in the value. See `code/definitions.py`."""
 
-    def __init__(self, key: str, hold: Hold | None = None) -> None:
+    def __init__(self, key: str, hold: object = None) -> None:
         self.key = key
         self.hold = hold
+        """Keeps the value in the store."""
+        handles.add(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
         note_code(self.code)
@@ -57,10 +59,16 @@ class Shared(Generic[T]):
     __copy__ = __deepcopy__
 
 
+handles: Final = WeakSet[Shared[Any]]()
+"""All handles of this process."""
+adopt: Callable[[str], object] = lambda key: None  # noqa: E731
+"""Returns what holds a value for a handle that was unpickled. `stored_values.py` provides this function."""
+
+
 def _value_of(key: str) -> Any:
     home = nesting.thread_home()
     if home is None or home.read is None:
-        return Shared(key)
+        return Shared(key, adopt(key))
     try:
         return home.read(key)
     except KeyMissingError:

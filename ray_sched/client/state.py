@@ -27,6 +27,7 @@ from ray_sched.errors import BadMessageError, InvalidArgumentError, LatticeMisma
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
 from ray_sched.kvs.objects import set_lattice
+from ray_sched.runtime.needs import collecting
 from ray_sched.serialization.values import dumps, from_value, loads
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name, parse
@@ -272,7 +273,9 @@ class SharedDict(_AtKey, MutableMapping[Any, Any]):
         return [(entries[key], key, each) for key in entries if isinstance(each := found[key], LWW)]
 
     def __setitem__(self, entry: Any, value: Any) -> None:
-        self._state.kvs.put_bytes(self._key_of(entry), dumps(value))
+        with collecting() as needs:
+            pickled = dumps(value)
+        self._state.kvs.put_expiring(self._key_of(entry), pickled, 0, needs=needs)
         self._state.kvs.put(self.key, SetLattice(frozenset([dumps(entry)])))
 
     def __getitem__(self, entry: Any) -> Any:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any, TypeVar, cast
 
+from ray_sched.client import shared_values
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.peers.contact import Contact
-from ray_sched.client.session import OfProcess, Session
+from ray_sched.client.session import OfProcess, Session, open_sessions
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.code.definitions import in_value, note_stored
@@ -38,6 +39,8 @@ class StoredValues(Session):
         super()._open(contact, renewals)
         calls = self.calls
         self._shared = SharedValues(contact.kvs, calls.program, self.holds.hold)
+        for handle in [*shared_values.handles] if renewals is not None else ():  # a fork has inherited them
+            handle.hold = handle.hold, self.holds.adopt(handle.key)
         if contact.peer.takes_parts:
             calls.large_arguments.reuse_with(self._shared)
 
@@ -155,6 +158,14 @@ class StoredValues(Session):
             ```
         """
         return SharedDict(self.state, key)
+
+
+def _adopt(key: str) -> object:
+    """Hold a value with each open client. A pickle does not say to which group its handle belongs."""
+    return [each.holds.adopt(key) for each in open_sessions() if each.is_connected]
+
+
+shared_values.adopt = _adopt
 
 
 def _pickled(value: Any, what: str) -> list[memoryview]:

@@ -188,6 +188,6 @@ def parts_of(error: BaseException) -> tuple[str, bytes, str]:
 def shared_value_gone() -> KeyMissingError:
     """Return the error for a shared value that the store does not have."""
     return KeyMissingError(
-        "a value from client.share has expired, because its client process exited or the group was "
+        "a value from client.share is gone, because its clients were closed or the group was "
         "restarted: share it again, or store it with client.put"
     )

@@ -31,7 +31,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 def machine(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Machine]:
-    def noting(kvs: KvsClient, put: Any, key: str, *rest: Any) -> None:
+    def noting(kvs: KvsClient, put: Any, key: str, *rest: Any, **links: Any) -> None:
         machine.written += [key] * key.startswith(GIVEN)
         put(kvs, key, *rest, **links)
 

@@ -89,6 +89,11 @@ def test_each_holder_keeps_a_shared_value_and_unrelated_jobs_do_not(group: Group
     mapped = client.map(waiting, [[client.share(5)]] * 20)
     client.function(with_value(6), name="named")
     client.put("stored", [client.share(7)])
+    client.dict("entries")["one"] = client.share(10)
+    with ray_sched.connect() as other:
+        other.put("read", other.share(11))
+    read = client.get("read")
+    client.delete("read")
     client.schedule("yearly", client.function(lambda value: value), "@yearly", args=[client.share(8)])
     client.register(with_value(9), "step")
     client.register_dag("dag", ["step"])
@@ -96,7 +101,7 @@ def test_each_holder_keeps_a_shared_value_and_unrelated_jobs_do_not(group: Group
         assert client.submit(len, client.share("unheld")).result(WAIT_S) == 6
         client.function(abs).enqueue(1).result(WAIT_S)
     group.pass_time()
-    assert len(group.stored("ray_sched/shared/*")) == 10
+    assert len(group.stored("ray_sched/shared/*")) == 12
 
     client.resume("holders")
     assert [future.result(WAIT_S) for future in futures] == [0, [1], 2, 3, 4]
@@ -105,12 +110,15 @@ def test_each_holder_keeps_a_shared_value_and_unrelated_jobs_do_not(group: Group
     assert client.run_now(schedule="yearly").result(WAIT_S) == 8
     assert client.call_dag("dag", {"step": []}).result(WAIT_S) == 9
 
+    assert client.submit(max, read, client.dict("entries")["one"]).result(WAIT_S) == 11
+
+    client.delete("entries")
     client.delete_dag("dag")
     for name in "named", "step":
         client.remove(name)
     client.delete("stored")
     client.unschedule("yearly")
-    del futures, mapped
+    del futures, mapped, read
     eventually(
         lambda: [gc.collect(), not group.stored("ray_sched/shared/*")][1], details=lambda: group.stored("*")
     )

@@ -38,6 +38,7 @@ _session: Any = SimpleNamespace(
     peer=Peer(),
     environment=SentEnvironment(),
     latest_parts=(),
+    register_piece=lambda piece: None,
     register_program=lambda message: None,
     register_message=lambda message: _bodies.update({message.name: message.body}),
     router=SimpleNamespace(renewals=SimpleNamespace(number=0)),

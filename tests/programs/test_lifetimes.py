@@ -10,6 +10,7 @@ import pytest
 
 from tests.addresses import new_address
 from tests.namespaces import UNSHARE
+from tests.programs.conftest import Program
 
 DRIVER = Path(__file__).with_name("scripts") / "lifetimes" / "driver.py"
 SMALL_SHARED_MEMORY = [
@@ -21,9 +22,16 @@ SMALL_SHARED_MEMORY = [
     "sh",
 ]
 
-pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
+def test_recursive_functions_get_new_variables_and_a_fork_holds_its_handles(program: Program) -> None:
+    program.copy(DRIVER.with_name("recursive.py"))
+    program.run()
+
+
+@pytest.mark.nightly
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_no_call_is_wrong_and_nothing_is_left(tmp_path: Path, seed: int) -> None:

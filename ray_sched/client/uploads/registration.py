@@ -309,6 +309,7 @@ class Registration:
         captured = self._captured or captured_with(self.function, self._code)
         snapshot = Snapshot(self._client, self.function, captured, self._captured or self._checked)
         met: list[Any] = []
+        self._recursive_name = ""  # each version needs a name of its own
         may_split = self.is_private and self._client.peer.splits_code
         large: list[Piece] | None = [] if may_split else None
         self._is_pickling = True
