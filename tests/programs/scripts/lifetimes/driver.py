@@ -46,7 +46,10 @@ VALUES = ("funcs/%~%", "ray_sched/shared/%", "ray_sched/given/%", "ray_sched/blo
 
 def command(*args):
     done = subprocess.run(
-        [sys.executable, "-m", "ray_sched.cli.main", *args, "--host", host], capture_output=True, text=True
+        [sys.executable, "-m", "ray_sched.cli.main", *args, "--host", host],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -76,7 +79,11 @@ def plain_calls_wait():
 def kept():
     """Return what the store and shared memory have of code, shared values and arguments."""
     with closing(sqlite3.connect("file:store.db?mode=ro", uri=True)) as store:
-        found = [key for like in VALUES for (key,) in store.execute("SELECT key FROM parts WHERE key LIKE ?", [like])]
+        found = [
+            key
+            for like in VALUES
+            for (key,) in store.execute("SELECT key FROM parts WHERE key LIKE ?", [like])
+        ]
         found += store.execute("SELECT * FROM uses").fetchall()
         found += store.execute("SELECT * FROM parts WHERE key GLOB 'ray_sched/holds/*/[0-9]*'").fetchall()
     return found + [str(file) for file in Path("/dev/shm").glob("ray_sched-*/**/*") if is_value(file)]
@@ -95,7 +102,9 @@ FOLDERS = ("values", "store", "results", "cache")
 def deleted_files_of_store():
     """Return the files in shared memory that the store's process keeps open after their removal."""
     ours = os.environ["RAY_SCHED_STATE_DIR"]
-    stores = [each for each in psutil.process_iter(["cmdline"]) if "::Kvs" in " ".join(each.info["cmdline"] or ())]
+    stores = [
+        each for each in psutil.process_iter(["cmdline"]) if "::Kvs" in " ".join(each.info["cmdline"] or ())
+    ]
     [store] = [each for each in stores if each.environ().get("RAY_SCHED_STATE_DIR") == ours]
     links = [os.readlink(link) for link in Path(f"/proc/{store.pid}/fd").iterdir()]
     return [link for link in links if link.startswith("/dev/shm/ray_sched") and link.endswith("(deleted)")]
@@ -109,7 +118,9 @@ try:
     restart_after = chance.sample(range(programs), restarts)
     for number in range(programs):
         Path("edited.py").write_text(MODULE.format(padding=chance.randbytes(5000).hex()))
-        subprocess.run([sys.executable, "-B", "program.py", str(seed * 1000 + number), str(steps)], check=True)
+        subprocess.run(
+            [sys.executable, "-B", "program.py", str(seed * 1000 + number), str(steps)], check=True
+        )
         if number in restart_after:  # a stop ends the plain calls that wait
             eventually(plain_calls_wait, "plain calls end")
             command("down")

@@ -1,6 +1,6 @@
 """A generated program: `python program.py SEED STEPS`. It drops each handle while its calls still wait.
 
-Before each call, it writes the expected checksum to `expected/`. The call writes that of its inputs to `got/`.
+Before each call, it writes a checksum to `expected/`. The call writes that of its inputs to `got/`.
 """
 
 import gc
