@@ -70,7 +70,7 @@ class FakeKvs:
     def last_write(self, key: str, value: bytes) -> LWW:
         return LWW(2, value)
 
-    def put_many(self, lattices: Mapping[str, Lattice], *, replaces: bool = False) -> None:
+    def put_many(self, lattices: Mapping[str, Lattice], *, replaces: bool = False, links=None) -> None:
         fault = self._system.before_write()
         self.is_dead |= fault == "death"
         if self.is_dead:
