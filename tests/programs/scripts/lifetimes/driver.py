@@ -76,8 +76,8 @@ def plain_calls_wait():
         return len(missing()) > len(client.jobs(state="waiting"))
 
 
-def kept():
-    """Return what the store and shared memory have of code, shared values and arguments."""
+def kept_in_store():
+    """Return what the store has of code, shared values and arguments."""
     with closing(sqlite3.connect("file:store.db?mode=ro", uri=True)) as store:
         found = [
             key
@@ -86,7 +86,11 @@ def kept():
         ]
         found += store.execute("SELECT * FROM uses").fetchall()
         found += store.execute("SELECT * FROM parts WHERE key GLOB 'ray_sched/holds/*/[0-9]*'").fetchall()
-    return found + [str(file) for file in Path("/dev/shm").glob("ray_sched-*/**/*") if is_value(file)]
+    return found
+
+
+def kept_in_memory():
+    return [str(file) for file in Path("/dev/shm").glob("ray_sched-*/**/*") if is_value(file)]
 
 
 def is_value(file):
@@ -127,8 +131,10 @@ try:
             command("up", "--detach")
     eventually(missing, "calls without the right checksum")
     print(len(files("got")), "calls are right", flush=True)
-    eventually(kept, "values without a holder")
+    eventually(kept_in_store, "rows without a holder")
     eventually(deleted_files_of_store, "descriptors")
+    print("the store has nothing left", flush=True)
+    eventually(kept_in_memory, "files without a holder")
     print("nothing is left")
 finally:
     command("down", "--now")
