@@ -275,6 +275,9 @@ class Program(Process):
         world.callers[self.reply_to] = self
         self.start()
 
+    def set_limit(self, max_bytes: int) -> None:
+        """The simulated network takes messages of any size."""
+
     @property
     def is_settled(self) -> bool:
         has_open = any(not each.is_done or each.reads for each in self.futures)
