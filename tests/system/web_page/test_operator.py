@@ -63,11 +63,6 @@ def go_to(page: Page, place: str) -> None:
     page.evaluate("place => { location.hash = place }", place)
 
 
-def item(number: int) -> None:
-    if number == 300:
-        time.sleep(1.5)
-
-
 def test_rows_stay_under_the_pointer_and_the_focus(page: Page, client: Client) -> None:
     mail = client.function(abs, name="mail").options(delay_s=3600)
     first, aimed_at = mail.enqueue(1), mail.enqueue(2)
@@ -233,6 +228,13 @@ def test_a_refused_action_leaves_its_button(page: Page, client: Client) -> None:
 
 @pytest.mark.parametrize("count", [600, pytest.param(20_000, marks=pytest.mark.nightly)])
 def test_a_slow_item_of_a_map_shows_its_input_and_its_time(page: Page, client: Client, count: int) -> None:
+    began = time.monotonic()
+
+    def item(number: int) -> None:
+        # The page lists four calls, and one stall of this process lengthens a call on all four executors.
+        if number == 300:
+            time.sleep(1.5 + time.monotonic() - began)
+
     assert len([*client.map(item, range(count))]) == count
     open_tab(page, "Timeline")
     page.get_by_label("Longest calls").get_by_role("link", name="item(300)").click()
