@@ -34,6 +34,7 @@ from ray_sched.core.catalog.registry import (
     FUNCTION_RECORDS,
     FUNCTIONS,
     GENERATED_MARK,
+    RUN_MARKER,
 )
 from ray_sched.core.values.needs import needs_in
 from ray_sched.errors import (
@@ -108,6 +109,7 @@ class Session:
         self._open(contact, None)
         self._found_at: dict[str, float] = {}
         """When the group last had each function, for `enqueue`."""
+        self._run_marker: Hold | None = None
         self.latest_parts: Sequence[Hold] = ()
         """Internal: the source files and large variables of the latest function. The next may need them."""
         self._host = contact.connection.host
@@ -247,7 +249,10 @@ class Session:
             )
         else:  # without a message, which would copy it
             upload = partial(self._upload, piece.name, piece.content, ())
-        return self.holds.hold(FUNCTIONS + piece.name, upload)
+        hold = self.holds.hold(FUNCTIONS + piece.name, upload)
+        if piece.name.startswith(RUN_MARKER):
+            self._run_marker = hold
+        return hold
 
     def _upload(self, name: str, body: bytes, needs: Sequence[str], *, ttl_s: int, holder: str) -> None:
         """Write unnamed code straight to the store. While that is down, the member holds it."""

@@ -91,7 +91,14 @@ class FunctionsUnused:
     names: tuple[str, ...]
 
 
-FunctionEvent = FunctionsChanged | FunctionsUnchecked | FunctionsUnused
+@dataclass(frozen=True)
+class ProgramsEnded:
+    """The store has removed the marker and all loaded functions of these runs of programs."""
+
+    runs: frozenset[str]
+
+
+FunctionEvent = FunctionsChanged | FunctionsUnchecked | FunctionsUnused | ProgramsEnded
 
 
 class EventQueue:

@@ -11,6 +11,7 @@ import pytest
 from tests.addresses import new_address
 from tests.namespaces import UNSHARE
 from tests.programs.conftest import Program
+from tests.waiting import eventually
 
 DRIVER = Path(__file__).with_name("scripts") / "lifetimes" / "driver.py"
 SMALL_SHARED_MEMORY = [
@@ -29,6 +30,14 @@ pytestmark = pytest.mark.cluster
 def test_recursive_functions_get_new_variables_and_a_fork_holds_its_handles(program: Program) -> None:
     program.copy(DRIVER.with_name("recursive.py"))
     program.run()
+
+
+@pytest.mark.slow
+def test_executors_keep_the_large_variables_of_modules_until_the_program_ends(program: Program) -> None:
+    program.copy(DRIVER.with_name("module_variables"))
+    files = [Path(line) for line in program.run().splitlines()]
+    assert files
+    eventually(lambda: not any(file.exists() for file in files), "the files are removed")
 
 
 @pytest.mark.nightly
