@@ -34,7 +34,6 @@ from ray_sched.core.catalog.registry import (
     FUNCTION_RECORDS,
     FUNCTIONS,
     GENERATED_MARK,
-    RUN_MARKER,
 )
 from ray_sched.core.values.needs import needs_in
 from ray_sched.errors import (
@@ -109,7 +108,6 @@ class Session:
         self._open(contact, None)
         self._found_at: dict[str, float] = {}
         """When the group last had each function, for `enqueue`."""
-        self._run_marker: Hold | None = None
         self.latest_parts: Sequence[Hold] = ()
         """Internal: the source files and large variables of the latest function. The next may need them."""
         self._host = contact.connection.host
@@ -249,10 +247,7 @@ class Session:
             )
         else:  # without a message, which would copy it
             upload = partial(self._upload, piece.name, piece.content, ())
-        hold = self.holds.hold(FUNCTIONS + piece.name, upload)
-        if piece.name.startswith(RUN_MARKER):
-            self._run_marker = hold
-        return hold
+        return self.holds.hold(FUNCTIONS + piece.name, upload)
 
     def _upload(self, name: str, body: bytes, needs: Sequence[str], *, ttl_s: int, holder: str) -> None:
         """Write unnamed code straight to the store. While that is down, the member holds it."""

@@ -23,7 +23,7 @@ from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.source_lines import lines_of
 from ray_sched.code.surroundings import log_levels
 from ray_sched.code.variables import MEMBERS, MUTABLE, ModuleValues
-from ray_sched.core.catalog.registry import FUNCTIONS, PROGRAM, RUN, RUN_MARKER
+from ray_sched.core.catalog.registry import FUNCTIONS, PROGRAM, RUN
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, OtherPythonError
 from ray_sched.runtime import needs
 from ray_sched.runtime.placeholders import using
@@ -88,8 +88,6 @@ def build_function(
     if captured.may_keep_state or program.has_modules:  # the next run must not see what this one leaves
         value.variables.add(name=RUN, value=program.run.encode())
         value.run_began = sources.RUN_BEGAN if program.has_modules and sources.given is None else 0.0
-    if large and program.has_modules and sources.given is None:
-        large.append(Piece(RUN_MARKER + program.run, program.run.encode()))
     value.surroundings = surroundings
     value.log_levels.update(log_levels())
     message = cb.Function(name=name, signature=signature, expires=expires)

@@ -91,14 +91,7 @@ class FunctionsUnused:
     names: tuple[str, ...]
 
 
-@dataclass(frozen=True)
-class ProgramsEnded:
-    """The store has removed the marker and all loaded functions of these runs of programs."""
-
-    runs: frozenset[str]
-
-
-FunctionEvent = FunctionsChanged | FunctionsUnchecked | FunctionsUnused | ProgramsEnded
+FunctionEvent = FunctionsChanged | FunctionsUnchecked | FunctionsUnused
 
 
 class EventQueue:

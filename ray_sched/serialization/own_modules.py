@@ -105,11 +105,7 @@ def add(module: ModuleType) -> None:
 
 def forget(names: Iterable[str]) -> None:
     """Undo `add` for the top-level modules with these names."""
-    global _count, _own, _version
     forgotten = set(names)
-    if not forgotten.isdisjoint(name.partition(".")[0] for name in _own[0]):
-        _count, _own = -1, ([], [], [])  # it would keep the modules, with their variables
-        _version += 1
     _tops.difference_update(forgotten)
     for name in cloudpickle.list_registry_pickle_by_value() & forgotten:  # the program has registered it
         cloudpickle.unregister_pickle_by_value(ModuleType(name))

@@ -37,11 +37,6 @@ PROGRAM: Final = f"program{GENERATED_MARK}"
 """The beginning of the names under which the source files of programs are stored like functions."""
 RUN: Final = "run"
 """The name of the variable that says which run of a program has sent a function."""
-RUN_MARKER: Final = f"run{GENERATED_MARK}"
-"""The prefix of a tiny value that a client holds until it closes, if it has modules and large variables.
-
-Executors unload the modules when it is removed, because their variables keep files in shared memory.
-"""
 
 
 def is_deleted_dag(stored: bytes) -> bool:

@@ -19,7 +19,7 @@ import math
 import sys
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -31,7 +31,7 @@ from ray_sched.code.function_code import UNAVAILABLE
 from ray_sched.code.source_lines import lines_at, with_lines
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
-from ray_sched.core.catalog.registry import FUNCTIONS, RUN, RUN_MARKER, is_private
+from ray_sched.core.catalog.registry import FUNCTIONS, RUN, is_private
 from ray_sched.errors import (
     BadMessageError,
     FunctionNotFoundError,
@@ -150,8 +150,8 @@ class LoadedFunction:
 class Functions:
     """Loads functions from the key-value store.
 
-    Only the thread that holds the executor's lock may use it, except for `names`, `needs`, `keys_of_runs`,
-    `is_stale` and `loading_since`.
+    Only the thread that holds the executor's lock may use it, except for `names`, `needs`, `is_stale`
+    and `loading_since`.
     """
 
     def __init__(
@@ -177,8 +177,6 @@ class Functions:
         """The latest functions for which there was no capacity."""
         self._used_s: dict[str, float] = {}
         """When a function of each run was last called, on the monotonic clock."""
-        self._marked_runs: set[str] = set()
-        """The runs whose modules may have large variables: see `RUN_MARKER`."""
         self._collect_at = 0.0
         self._key_in_release: Callable[[str], str] | None = None
         """In an executor that is dedicated to functions with `setup`: returns a function's store key."""
@@ -202,33 +200,6 @@ class Functions:
         """Free functions without a pin."""
         if [name for name in names if self._others.pop(name, None)]:
             self._collect([COLLECTED_BYTES])
-
-    def keys_of_runs(self) -> dict[str, list[str]]:
-        """Return the store keys of the marker and the loaded functions of each run that has a marker."""
-        keys = {run: [FUNCTIONS + RUN_MARKER + run] for run in self._marked_runs.copy()}
-        for name, loaded in (*self._pinned.copy().items(), *self._others.copy().items()):
-            if loaded.run in keys:
-                keys[loaded.run].append(FUNCTIONS + name)
-        return keys
-
-    def remove_runs(self, runs: Set[str], *, has_calls: bool) -> None:
-        """Free the functions and modules of runs that have ended.
-
-        The active program stays while the process has calls, or threads of that program. Its run is then
-        still in `keys_of_runs`, so the next check tries again.
-        """
-        programs = self._programs
-        if programs is not None and programs.current is not None and programs.current.files.run in runs:
-            if not has_calls:
-                with suppress(CannotShareError):
-                    programs.enter(None)
-            if programs.current is not None:
-                runs = runs - {programs.current.files.run}
-        for name in [name for name, loaded in self._others.items() if loaded.run in runs]:
-            del self._others[name]
-        if runs:
-            self._marked_runs.difference_update(runs)
-            gc.collect()  # modules and their functions refer to each other
 
     def is_stale(self, name: str, body: bytes) -> bool:
         """Return whether the function is loaded with a different body."""
@@ -562,8 +533,6 @@ class Functions:
         is_cloudburst = _is_cloudburst(value)
         library = self._cloudburst_library if is_cloudburst else self._library
         run = _run_of(value)
-        if FUNCTIONS + RUN_MARKER + run in value.needs:
-            self._marked_runs.add(run)
         program = self._entered(value, run)
         self.loading_since = time.monotonic()
         if program is not None and self._key_in_release is not None:

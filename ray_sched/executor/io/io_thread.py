@@ -18,7 +18,7 @@ from ray_sched.blobs.shared_files import remove_spare
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.catalog.registry import FUNCTIONS, is_named_by_content
 from ray_sched.core.executors.cached_keys import CACHED_KEYS
-from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked, FunctionsUnused, ProgramsEnded
+from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked, FunctionsUnused
 from ray_sched.executor.parts import LINGER_MS, Components
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.time_limits import TimeLimits
@@ -185,9 +185,8 @@ class IoThread:
         """Free what this executor keeps of the values that have lost their last holder."""
         parts = self._parts
         needs = parts.functions.needs()
-        runs = parts.functions.keys_of_runs()
         cached = [key for key in self._cached_keys if key.startswith(SHARED_VALUES)]
-        keys = parts.objects.store_keys().union(cached, *needs.values(), *runs.values())
+        keys = parts.objects.store_keys().union(cached, *needs.values())
 
         def on_read(read: Future[list[str]]) -> None:
             if read.exception() is None and (gone := keys.difference(read.result())):
@@ -195,8 +194,6 @@ class IoThread:
                 parts.blobs.cache.remove(gone.intersection(cached))
                 if names := [name for name in needs if not gone.isdisjoint(needs[name])]:
                     parts.post(FunctionsUnused(tuple(names)))
-                if ended := frozenset(run for run in runs if gone.issuperset(runs[run])):
-                    parts.post(ProgramsEnded(ended))
 
         if keys and parts.config.store_has_holders:
             parts.kvs.existing_future(keys).add_done_callback(on_read)

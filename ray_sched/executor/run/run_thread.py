@@ -40,7 +40,7 @@ from ray_sched.core.runs.requests import RunRequest, names_of
 from ray_sched.core.runs.sharing import SchedulerTurns
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
-from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked, FunctionsUnused, ProgramsEnded
+from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked, FunctionsUnused
 from ray_sched.executor.code.loaded_functions import LoadError
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
@@ -281,8 +281,6 @@ class RunThread:
                 self._reload(event.names)
             elif isinstance(event, FunctionsUnused):
                 self._parts.functions.remove(event.names)
-            elif isinstance(event, ProgramsEnded):
-                self._parts.functions.remove_runs(event.runs, has_calls=self._parts.occupancy.has_calls)
             elif isinstance(event, FunctionsUnchecked):
                 self._parts.functions.check_at_next_call(event.names)
             else:
