@@ -233,7 +233,7 @@ lock: $(VENV)/.installed-dev
 	$(call compile,dev,--constraint requirements/cluster.txt --extra dev)
 	$(call compile,run,--constraint requirements/dev.txt)
 	$(call compile,docs,--constraint requirements/dev.txt --extra docs)
-	$(call compile,packages,--constraint requirements/dev.txt,h5netcdf h5py pandas tables xarray zarr)
+	$(call compile,packages,--constraint requirements/dev.txt,h5netcdf h5py mpmath pandas tables xarray zarr)
 	$(call compile,lowest,--resolution lowest-direct --extra version-tests)
 
 # $(call compile,LOCK,OPTIONS,PACKAGES): without packages, those of pyproject.toml and the build tools.

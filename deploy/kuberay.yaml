@@ -41,7 +41,6 @@ spec:
               - {name: RAY_SCHED_GROUP, value: ray-sched}  # the store lists DAGs under this name
               - {name: RAY_worker_niceness, value: "0"}
               - {name: RAY_memory_monitor_refresh_ms, value: "0"}
-              - {name: RAY_process_group_cleanup_enabled, value: "1"}
               - {name: RAY_ROTATION_MAX_BYTES, value: "50000000"}
               - {name: RAY_ROTATION_BACKUP_COUNT, value: "1"}
               - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
@@ -97,7 +96,6 @@ spec:
               env: &worker
                 - {name: RAY_worker_niceness, value: "0"}
                 - {name: RAY_memory_monitor_refresh_ms, value: "0"}
-                - {name: RAY_process_group_cleanup_enabled, value: "1"}
                 - {name: RAY_ROTATION_MAX_BYTES, value: "50000000"}
                 - {name: RAY_ROTATION_BACKUP_COUNT, value: "1"}
               resources:

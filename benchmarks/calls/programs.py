@@ -3,7 +3,7 @@
     python -m benchmarks.calls.programs COMMIT [--rounds N] [--seconds S]
 
 Each process keeps 4 calls of 20 ms in flight. The cases are one process, eight workers of one project, and
-ten different programs. These first run for 5 times as long, while extra processes start. The memory is the
+ten different programs. These first run for 5 times as long, while their processes start. The memory is the
 proportional set size of the group's processes at the end of a case.
 """
 

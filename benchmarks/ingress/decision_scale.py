@@ -67,9 +67,9 @@ class Backlog:
     def _finish(self, address: Address) -> None:
         session = self._owner.sessions.by_address[address]
         runs = [*session.calls]
-        report = pb.Report(number=session.reports.received + 1, runs=runs, values=[b""] * len(runs))
+        report = pb.Report(number=session.own.reports.received + 1, runs=runs, values=[b""] * len(runs))
         status = ThreadStatus(running=True, session=1, last_run=session.sent, reports=[report])
-        self._owner.on_runs(session, self._table.executors[address], status, self._now)
+        self._owner.on_runs(session, session.own, self._table.executors[address], status, self._now)
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The Executor actor: it runs one executor of the wire protocol in a process of its own."""
+"""The Executor actor: one executor of the wire protocol. Functions run in its programs' processes."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from ray_sched.cluster.ray_nodes import own_labels
 from ray_sched.config import Config
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.runs.run_log import MAX_RETURNED, FinishedRun
+from ray_sched.executor.pool.forks import ForkServer
 from ray_sched.journal.runtime_folder import runtime_folder
 from ray_sched.ray_access import actor_runtime
 from ray_sched.wire.kinds import CPU, app_of, is_nameless, is_release
@@ -44,10 +45,7 @@ class ExecutorActor:
         kind: str = CPU,
         ip: str = "",
         partner: Partner | None = None,
-        is_extra: bool = False,
     ) -> None:
-        from ray_sched.executor.executor_server import ExecutorServer  # see `group.PARTS`
-
         self._config = config
         self._owns_process = actor_runtime.of(config.group_name).has_processes
         self._started_at = time.time()
@@ -61,18 +59,25 @@ class ExecutorActor:
         prepare_hot_process(config, executor_role(ip, tid))
         if is_release(kind) and not is_nameless(kind):
             node_logs.note_process(node_logs.of_app(config.group_name, app_of(kind)))
+        forks = ForkServer(config.group_name, ip, kind)
+        if self._owns_process:
+            forks.start()  # first, so that its imports overlap with the following ones
+        from ray_sched.executor.executor_server import ExecutorServer  # see `group.PARTS`
+        from ray_sched.executor.pool.processes import Launcher
+
         self._server = ExecutorServer(
             config,
             tid,
             kind=kind,
             ip=ip,
-            is_extra=is_extra,
             labels=own_labels(),
             is_local=not self._owns_process,
             on_stuck=exit_for_restart,
             on_departed=self._leave,
             on_release=self._on_release,
-            owns_process=self._owns_process,
+            launcher=Launcher(forks, executor_role(ip, tid), _ray_variables())
+            if self._owns_process
+            else None,
         )
         self._has_begun = False
         if tid < FIRST_PLACED:
@@ -84,21 +89,18 @@ class ExecutorActor:
         Until then, the Policy may end it without losing a call.
         """
         if not self._has_begun:
-            self._server.start(on_bound=self._prepare_for_functions)
+            self._server.start()
+            self._guard_memory()
             self._has_begun = True
             self._server.load_release()
 
-    def _prepare_for_functions(self) -> None:
+    def _guard_memory(self) -> None:
         from ray_sched.code import process_objects
-        from ray_sched.executor.run import event_loop, invocation
+        from ray_sched.executor.process import memory_guard
 
-        process_objects.watch()
-        if self._owns_process:  # the import patches `multiprocessing`
-            from ray_sched.executor.process import child_processes, memory_guard
-
-            os.register_at_fork(after_in_child=invocation.mark_as_child)
-            child_processes.prepare()
-            event_loop.create_loops_on_demand()
+        if not self._owns_process:
+            process_objects.watch()
+        else:
             folder = runtime_folder(self._config.executor.runtime_dir)
             threading.Thread(
                 target=memory_guard.keep, args=(folder,), name="memory-guard", daemon=True
@@ -131,7 +133,6 @@ class ExecutorActor:
             release,
             self._gpus,
             self._partner,
-            server.is_extra,
             server.cache_counts() if self._has_begun else None,
         )
 
@@ -171,8 +172,7 @@ class ExecutorActor:
 
     def why(self, name: str) -> ActorTrace:
         """Return what happened here to a call, a function, or a DAG."""
-        history = self._server.history
-        return actor_trace(history.about(name), (), (history.since(),))
+        return actor_trace(self._server.about(name), (), (self._server.history.since(),))
 
     def stop(self) -> None:
         """Close the ports. May be called again."""
@@ -191,3 +191,9 @@ class ExecutorActor:
 
         # In a thread of its own, because `stop` waits for the thread that calls this.
         threading.Thread(target=end, name="executor-leaves", daemon=True).start()
+
+
+def _ray_variables() -> dict[str, str]:
+    """Return the variables with which a function's use of Ray connects to this cluster."""
+    context = ray.get_runtime_context()
+    return {"RAY_ADDRESS": context.gcs_address, "RAY_NAMESPACE": context.namespace}

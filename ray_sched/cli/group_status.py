@@ -58,9 +58,10 @@ def of_group(group: Group | RemoteGroup) -> dict[str, Any]:
             {
                 **executor,
                 "pinned_for": pinned.get(executor["address"], []),
-                "doing": answers.get(names.executor_role(executor["ip"], executor["tid"]), {}).get(
-                    "doing", []
-                ),
+                **{
+                    name: answers.get(names.executor_role(executor["ip"], executor["tid"]), {}).get(name, [])
+                    for name in ("doing", "processes")
+                },
             }
             for executor in ingress.get("executors", [])
         ],
@@ -172,12 +173,17 @@ def _of_processes(state: dict[str, Any]) -> list[_Table]:
     executors = [
         (
             executor["address"],
-            executor["type"] + (" (extra)" if executor.get("extra") else ""),
+            executor["type"],
             ", ".join(executor["functions"]) or "-",
             f"{executor['utilization']:.0%}",
             ", ".join(map(_running, executor["doing"])) or "-",
         )
         for executor in state["executors"]
+    ]
+    processes = [
+        (executor["address"], str(each["pid"]), each["program"], size_text(each["memory_bytes"]))
+        for executor in state["executors"]
+        for each in executor["processes"]
     ]
     nodes = [
         (
@@ -192,6 +198,7 @@ def _of_processes(state: dict[str, Any]) -> list[_Table]:
         (("MEMBER", "ROLE", "STATE"), members if len(members) > 1 else []),
         (("ACTOR", "STATE"), actors),
         (("EXECUTOR", "TYPE", "PINNED", "UTILIZATION", "RUNNING"), executors),
+        (("EXECUTOR", "PID", "PROGRAM", "MEMORY"), processes),
         (("NODE", "CPUS HELD", "MEMORY HELD", "RESERVED FOR"), nodes),
     ]
 

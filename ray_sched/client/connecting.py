@@ -7,10 +7,10 @@ import os
 import random
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from ray_sched.basics.locks import new_lock, new_reentrant_lock
 from ray_sched.basics.sleeping import sleep
@@ -26,6 +26,7 @@ from ray_sched.client.transport.addresses import GroupAddress, hosts_in, local_i
 from ray_sched.client.transport.connection import Connection, primary_is_down
 from ray_sched.client.transport.port_probe import find_ports, greeting_address, unless_down
 from ray_sched.client.transport.refusals import check_access
+from ray_sched.code import initializers
 from ray_sched.code.surroundings import EnvChoice, SentEnvironment
 from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, ConfigError, NotRunningError, TimedOutError
@@ -57,6 +58,8 @@ def connect(
     keys: str | os.PathLike[str] | None = None,
     prints: bool = True,
     env: EnvChoice | None = None,
+    initializer: Callable[..., object] | None = None,
+    initargs: Iterable[Any] = (),
 ) -> Client:
     """Connect to a running group, and return a client.
 
@@ -79,6 +82,9 @@ def connect(
         prints: Forward the output and log records of remote functions to this program's stderr.
         env: The [environment variables](code.md#environment-variables) to pass to this client's functions: a
             list of names, whose values are read at each call, or a mapping of names to values.
+        initializer: A function that runs once in each of this program's
+            [processes](executors.md#processes), before its first call. Use it to configure packages.
+        initargs: The arguments of `initializer`.
 
     Raises:
         AccessDeniedError: The group requires different access keys, or is private to other users.
@@ -92,7 +98,7 @@ def connect(
             assert client.submit(pow, 2, 10).result() == 1024
         ```
     """
-    environment = SentEnvironment(env)
+    environment = SentEnvironment(env, initializers.pickled(initializer, initargs))
     home = nesting.home
     if home is not None and host in (None, ports.endpoint(home.host, 0)[0]) and nesting.is_importing():
         return reconnect(home.host, timeout_s)  # a module may be imported here again and again

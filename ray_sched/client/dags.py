@@ -28,7 +28,9 @@ from ray_sched.client.uploads.registration import Snapshot
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.definitions import ReachedCode, captured_with, in_results
 from ray_sched.code.function_code import build_function
+from ray_sched.code.surroundings import own_process_key
 from ray_sched.core.calls.holders import RENEW_S
+from ray_sched.core.catalog.process_keys import generated_name
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import DagExistsError, InvalidDagError, NoSuchDagError, RaySchedError, StoreDownError
 from ray_sched.runtime.served import Served
@@ -209,9 +211,11 @@ class _Registration:
         step = tracing.step_function(group, sorted(needed), gets_inputs=gets_inputs)
         title = f"{self.title}/{'-'.join(made[:MOST_NAMES])}"
         code = self._code if tracing.inputs_of(group.values()) else frozenset()
-        message = build_function(step, title, surroundings=self._client.environment.surroundings(), code=code)
-        digest = hashlib.sha256(b"%d" % min(group) + message.body).hexdigest()[:12]
-        message.name, message.expires = f"{message.name}{GENERATED_MARK}{digest}", True
+        surroundings = self._client.environment.surroundings()
+        message = build_function(step, title, surroundings=surroundings, code=code)
+        digest = hashlib.sha256(b"%d" % min(group) + message.body).hexdigest()
+        message.name = generated_name(title, digest, own_process_key(surroundings))
+        message.expires = True
         return message
 
     def _register_parts(self, parts: _Parts, callees: dict[str, str], traced: list[str]) -> str:

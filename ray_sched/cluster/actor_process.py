@@ -72,7 +72,6 @@ def prepare_hot_process(config: Config, role: str) -> None:
         set_kill_order(role)
         take_own_share()
         outlast_sigterm()
-        stay_in_ray()
         threading.Thread(target=_watch_file_limit, name="file-limit", daemon=True).start()
 
 
@@ -109,19 +108,6 @@ def outlast_sigterm() -> None:
         libc = ctypes.CDLL(None)
         libc.signal(signal.SIGTERM, libc.getpid)  # Python sets handlers only in the main thread
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
-
-
-def stay_in_ray() -> None:
-    """Keep user code from taking this actor out of Ray, which would never restart it.
-
-    `ray.init(ignore_reinit_error=True)` opens no connection here, so `ray.shutdown` has none to close.
-    """
-
-    def exit_actor() -> None:
-        raise TypeError("ray.actor.exit_actor() works only in your own actors: return from the function")
-
-    vars(ray).update(shutdown=lambda *args, **keywords: None)
-    vars(ray.actor).update(exit_actor=exit_actor)
 
 
 def _watch_file_limit() -> None:

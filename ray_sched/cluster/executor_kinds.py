@@ -28,9 +28,6 @@ MAX_CRASHES: Final = 2
 """If so many executors in a row end while they load a nameless release, its waiting calls fail."""
 CRASH_BACKOFF_S: Final = 5.0
 """How long the calls of a nameless release fail after `MAX_CRASHES`. The next call tries again."""
-EXTRA: Final = "extra"
-"""The name for the `Scaling` of extra executors (see `core/scheduling/displaced_calls.py`)."""
-EXTRA_IDLE_S: Final = 30.0
 START_BACKOFF: Final = Backoff(0.2, 30.0)
 """The delays before an executor that did not start is replaced."""
 
@@ -57,8 +54,6 @@ class KindState:
     """How many executors in a row have ended, or have run out of time, while they loaded the release."""
     called_at: float = field(default_factory=time.monotonic)
     """When calls last needed an executor."""
-    extras: Scaling = field(default_factory=lambda: Scaling(EXTRA, EXTRA_IDLE_S))
-    """Scales the kind's extra executors."""
     installation: Installation | None = None
     environment: AppEnvironment | None = None
     """The release's Python environment, if the group builds it."""

@@ -10,8 +10,7 @@ Each release is a further kind, for as long as the Scheduler wants it. A *draini
 nested calls of its running calls. It scales for these, but keeps no idle executor.
 
 A *nameless release* runs functions with `setup` outside apps. Its executors
-reserve nothing, and share the resources of partners (`core/scheduling/partners.py`). So do *extra executors*,
-which take the calls that cannot share a process with running ones (`core/scheduling/displaced_calls.py`).
+reserve nothing, and share the resources of partners (`core/scheduling/partners.py`).
 
 A *spare* is the first executor of a release that `deploy --watch` will probably make. It saves the start of a
 process. It never takes the last place that `executor.max_count` allows.
@@ -39,7 +38,7 @@ from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError
 
 from ray_sched.cluster import app_environments, app_packages, names, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
-from ray_sched.cluster.executor_kinds import EXTRA, state_of_kind, state_of_release
+from ray_sched.cluster.executor_kinds import state_of_kind, state_of_release
 from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
 from ray_sched.cluster.watched_executors import Watched, WatchedExecutors
 from ray_sched.config import Config
@@ -53,7 +52,7 @@ from ray_sched.core.scheduling.partners import needed_with_releases
 from ray_sched.core.scheduling.scaling import Change, Needed, Placed
 from ray_sched.errors import RaySchedError
 from ray_sched.ray_access import actor_runtime, named_actors, ray_internals
-from ray_sched.wire.kinds import CPU, app_of, is_nameless, is_release, of_extra, without_nameless
+from ray_sched.wire.kinds import CPU, app_of, is_nameless, is_release, without_nameless
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS
 
 log = logging.getLogger(__name__)
@@ -250,8 +249,6 @@ class Executors:
             for kind in self._kinds
             if new[kind].wanted or new[kind].there or self._is_lasting(kind)
         }
-        for kind in self._kinds:
-            self._scale_extras(kind, now)
         if releases is not None:
             running = {
                 each.kind for each in self._watched.values() if each.is_placed and is_release(each.kind)
@@ -289,7 +286,7 @@ class Executors:
             frees_capacity=self._must_free_capacity(kind, now),
         )  # fmt: skip
         self._carry_out(kind, change, now)
-        present = [e for e in self._watched.values() if e.is_scaled and e.kind == kind and not e.is_leaving]
+        present = [e for e in self._watched.values() if e.is_placed and e.kind == kind and not e.is_leaving]
         starting = [each for each in present if each.info is None]
         if is_release(kind) and not is_nameless(kind):  # an app never wants more than its own maximum
             needed = int(min(needed, state.most))
@@ -330,19 +327,6 @@ class Executors:
         placed = [each for each in self._watched.values() if each.reserves and each.kind in of_kind]
         waiting = {app_of(each.kind) for each in placed if now - each.since < START_S}
         return bool(waiting - {app_of(each.kind) for each in placed if each.info})
-
-    def _scale_extras(self, kind: str, now: float) -> None:
-        state = self._kinds[kind]
-        own = {name: e for name, e in self._watched.items() if e.is_placed and e.is_extra and e.kind == kind}
-        for watched in own.values():
-            assert watched.partner is not None
-            if watched.info and not watched.is_leaving and self._watched.is_lost(watched.partner):
-                watched.depart()
-        placed = {name: self._described(each, False, now)._replace(kind=EXTRA) for name, each in own.items()}
-        change = state.extras.change(self._demand.calls.get(of_extra(kind), 0), placed, now)
-        self._end_surplus(change)
-        if change.start and now >= state.start_at:
-            self._start(kind, now, is_extra=True)
 
     def _of_others(self, kind: str) -> int:
         """Return how many known executors of a kind this group did not start."""
@@ -479,7 +463,7 @@ class Executors:
 
     def _placed(self, now: float) -> dict[str, Placed]:
         partners, placed = self._watched.partners(), self._watched.items()
-        return {name: self._described(each, name in partners, now) for name, each in placed if each.is_scaled}
+        return {name: self._described(each, name in partners, now) for name, each in placed if each.is_placed}
 
     def _described(self, watched: Watched, is_partner: bool, now: float) -> Placed:
         info = watched.info
@@ -524,12 +508,12 @@ class Executors:
             ):
                 continue
             wanted = releases.get(watched.kind)
-            is_over = wanted is None or (watched.kind in shrinking and not watched.is_extra)
+            is_over = wanted is None or watched.kind in shrinking
             if not watched.takes_calls:
                 self._check_loading(name, watched, None if is_over else wanted, now)
             elif is_over:
                 self._ask_to_leave(watched, now)
-            elif not watched.is_extra:
+            else:
                 ready[watched.kind] += 1
                 if ready[watched.kind] > self._kinds[watched.kind].most:
                     self._ask_to_leave(watched, now, yields=True)  # frees capacity for the next release
@@ -540,7 +524,7 @@ class Executors:
 
     def _has_surplus(self, kind: str) -> bool:
         """Return whether a draining release has more executors than its calls can use."""
-        present = sum(e.is_scaled and e.kind == kind and not e.is_leaving for e in self._watched.values())
+        present = sum(e.is_placed and e.kind == kind and not e.is_leaving for e in self._watched.values())
         needed = max(self._demand.calls.get(kind, 0), int(self._watched.finishing(kind)))
         return present > needed or not self._may_run_calls(kind)
 
@@ -619,28 +603,27 @@ class Executors:
         ray.kill(self._watched[name].handle, no_restart=True)
         self._forget(name)
 
-    def _start(self, kind: str, now: float, *, is_extra: bool = False) -> None:
+    def _start(self, kind: str, now: float) -> None:
         self._number = max(FIRST_PLACED, (self._number + 1) % MAX_THREADS)
         name = named_actors.actor_name(self._config.group_name, names.executor_role("", self._number))
         if name in self._watched or name in self._withdrawn:  # the next number is tried later
             return
         settings, partner = self._kinds[kind].settings, None
-        next_partner = self._watched.partner_for_extra if is_extra else self._watched.next_partner
-        if not (is_extra or is_nameless(kind)):
+        if not is_nameless(kind):
             ip = "" if self._config.ray_address else self._config.host
             options = ray_nodes.options_of(settings, not self._config.ray_address)
-        elif (partner := next_partner(kind)) is not None:
+        elif (partner := self._watched.next_partner(kind)) is not None:
             ip, options = partner.ip, ray_nodes.options_beside(settings, partner.node)
         else:
             return
         try:
             handle = start_actor(
-                EXECUTOR_CLASS, name, options, (self._config, self._number, kind, ip, partner, is_extra)
+                EXECUTOR_CLASS, name, options, (self._config, self._number, kind, ip, partner)
             )
         except (ValueError, TypeError, RuntimeEnvSetupError) as error:  # Ray refuses the options
             self._on_failed(kind, str(error), is_broken=True)
         else:
-            self._watch(name, Watched(handle, True, kind, now, partner=partner, is_extra=is_extra))
+            self._watch(name, Watched(handle, True, kind, now, partner=partner))
 
     def _ask_to_leave(self, watched: Watched, now: float, *, yields: bool = False) -> None:
         """Call `_leave`, unless that was done a moment ago."""
@@ -772,7 +755,6 @@ class Executors:
             self._on_died(watched.address, False, 0)
         watched.address, watched.kind, watched.backoff_s = info.address, info.kind, 0.0
         watched.is_leaving, watched.partner, watched.told = False, info.partner, None
-        watched.is_extra = info.is_extra
         watched.is_retired = False
         self._on_started(info)
         watched.has_begun = False

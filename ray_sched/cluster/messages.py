@@ -214,6 +214,5 @@ class ExecutorInfo(NamedTuple):
     gpus: str | None = None
     """The value of `CUDA_VISIBLE_DEVICES` with which the process has started."""
     partner: Partner | None = None
-    is_extra: bool = False
     cache_counts: dict[str, int] | None = None
     """The `CacheLog.counts` of this process; None until it has begun to work."""

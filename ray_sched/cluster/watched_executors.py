@@ -1,14 +1,12 @@
 """What the Policy knows of the executors' actors. `executors.py` starts and watches them.
 
-Two sorts of executors reserve no resources, and share those of a partner. Those of a *nameless release* run
-functions with `setup` outside apps. *Extra executors* take calls that cannot share a process with running
-ones.
+The executors of a *nameless release* run functions with `setup` outside apps. They reserve no resources, and
+share those of a partner.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
@@ -41,8 +39,6 @@ class Watched:
     asked_at: float = -math.inf
     """When the Ingress was last asked whether the executor may leave."""
     partner: Partner | None = None
-    is_extra: bool = False
-    """See `core/scheduling/displaced_calls.py`."""
     told: tuple[tuple[str, ...], bool] | None = None
     """The latest arguments of `ExecutorActor.want` for the present process."""
 
@@ -50,11 +46,6 @@ class Watched:
     def reserves(self) -> bool:
         """Whether the executor reserves resources in the cluster, and counts for `executor.max_count`."""
         return self.is_placed and self.partner is None
-
-    @property
-    def is_scaled(self) -> bool:
-        """Whether the executor counts for the autoscaling of its kind: Ray places it, and it is no extra."""
-        return self.is_placed and not self.is_extra
 
     @property
     def is_restarting(self) -> bool:
@@ -81,7 +72,7 @@ class WatchedExecutors(dict[str, Watched]):
 
     def ready(self, kind: str) -> list[ReleaseLoad]:
         """Return what the ready executors of a release have loaded."""
-        own = [each.info for each in self.values() if each.is_scaled and each.kind == kind]
+        own = [each.info for each in self.values() if each.is_placed and each.kind == kind]
         loads = [info.release for info in own if info and info.release]
         return [load for load in loads if load.phase is ReleasePhase.READY]
 
@@ -103,22 +94,16 @@ class WatchedExecutors(dict[str, Watched]):
         return {
             name: _as_partner(name, each.info)
             for name, each in self.items()
-            if each.info and each.kind == kind and not each.is_leaving and not each.is_extra
+            if each.info and each.kind == kind and not each.is_leaving
         }
 
     def next_partner(self, kind: str) -> Partner | None:
         """Return the partner for a further executor of a nameless release."""
         possible = self.possible_partners(without_nameless(kind))
-        return possible.get(best_partner(kind, possible, self._taken(is_extra=False)))
+        return possible.get(best_partner(kind, possible, self._taken()))
 
-    def partner_for_extra(self, kind: str) -> Partner | None:
-        """Return the executor of a kind that has the fewest extra executors."""
-        possible = self.possible_partners(kind)
-        load = Counter(partner for _, partner in self._taken(is_extra=True))
-        return possible.get(min(sorted(possible), key=load.__getitem__, default=""))
-
-    def _taken(self, *, is_extra: bool) -> list[tuple[str, str]]:
-        staying = [each for each in self.values() if each.is_extra == is_extra and not each.is_leaving]
+    def _taken(self) -> list[tuple[str, str]]:
+        staying = [each for each in self.values() if not each.is_leaving]
         return [(each.kind, each.partner.actor) for each in staying if each.partner]
 
     def is_lost(self, partner: Partner) -> bool:

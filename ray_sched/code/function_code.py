@@ -21,7 +21,7 @@ from ray_sched.code.changed_code import with_changed_code
 from ray_sched.code.contents import ChangeCounts
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.source_lines import lines_of
-from ray_sched.code.surroundings import log_levels
+from ray_sched.code.surroundings import log_levels, own_process_key
 from ray_sched.code.variables import MEMBERS, MUTABLE, ModuleValues
 from ray_sched.core.catalog.registry import FUNCTIONS, PROGRAM, RUN
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, OtherPythonError
@@ -75,7 +75,7 @@ def build_function(
         with using(pickling.met_code, met), needs.collecting() as needed:
             value = _pickled(body, name, captured, large, code, changes or ChangeCounts(captured))
         names = {} if expires else names_in(annotated or body)
-        signature = "" if expires else signature_of(body, names)
+        signature = "" if expires else signature_of(body, names, own_process_key(surroundings))
         value.annotation_names.update(_pickles_of(names))
     except (OtherPythonError, InvalidDagError):  # the second comes from a placeholder of a DAG
         raise
@@ -87,7 +87,6 @@ def build_function(
     value.lines.extend(lines_of(captured.functions))
     if captured.may_keep_state or program.has_modules:  # the next run must not see what this one leaves
         value.variables.add(name=RUN, value=program.run.encode())
-        value.run_began = sources.RUN_BEGAN if program.has_modules and sources.given is None else 0.0
     value.surroundings = surroundings
     value.log_levels.update(log_levels())
     message = cb.Function(name=name, signature=signature, expires=expires)

@@ -96,7 +96,6 @@ _AFTER_IMPORT: Final = re.compile(r"[\n;:][ \t\f]*(?=from[\s\\]+(\S+)|import\b((
 given: Sources | None = None
 """On an executor: the files of the running function's program. Functions that it calls get them too."""
 _RUN: Final = os.urandom(8).hex()
-RUN_BEGAN: Final = time.time()
 _PROCESS_BEGAN_NS: Final = int((process_began() + 0.01) * 1e9)  # Linux rounds the start down to 10 ms
 _lock = new_lock()
 _edits = 0

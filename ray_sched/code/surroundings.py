@@ -1,4 +1,5 @@
-"""The *surroundings* that a program sends with a function: `sys.argv`, and chosen environment variables.
+"""The *surroundings* that a program sends with a function: `sys.argv`, chosen environment variables,
+settings of the standard library, and its initializer.
 
 No environment variable is sent unasked: executors may need their own values, and variables hold secrets.
 Instead, an executor reports which variables a function reads, with salted hashes of its own values
@@ -17,7 +18,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ray_sched.code import sources
+from ray_sched.code import initializers, sources, standard_settings
+from ray_sched.core.catalog.process_keys import HALF
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -33,6 +35,10 @@ class ProcessSurroundings(NamedTuple):
     """Empty if the executor keeps its own."""
     env: tuple[tuple[str, str | None], ...] = ()
     """Names and values. None removes a variable."""
+    settings: str = ""
+    """See `standard_settings.py`."""
+    initializer: bytes = b""
+    """See `initializers.py`."""
 
     @classmethod
     def parse(cls, serialized: bytes) -> ProcessSurroundings:
@@ -40,18 +46,21 @@ class ProcessSurroundings(NamedTuple):
         message = parse(cb.SentSurroundings, serialized)
         entries = [os.fsdecode(entry).partition("=") for entry in message.env]
         env = tuple((name, value if is_set else None) for name, is_set, value in entries)
-        return cls(tuple(map(os.fsdecode, message.argv)), env)
+        return cls(tuple(map(os.fsdecode, message.argv)), env, message.settings, message.initializer)
 
     def serialized(self) -> bytes:
         entries = [name if value is None else f"{name}={value}" for name, value in self.env]
         message = cb.SentSurroundings(argv=map(os.fsencode, self.argv), env=map(os.fsencode, entries))
+        message.settings = self.settings
+        message.initializer = self.initializer
         return message.SerializeToString()
 
 
 class SentEnvironment:
-    """The environment variables that a client sends with its functions. Raises BadMessageError."""
+    """The variables and the initializer that a client sends with its functions. Raises BadMessageError."""
 
-    def __init__(self, choice: EnvChoice | None = None) -> None:
+    def __init__(self, choice: EnvChoice | None = None, initializer: bytes = b"") -> None:
+        self._initializer = initializer
         if choice is not None and not isinstance(choice, Iterable):
             raise InvalidArgumentError(
                 f"env must be a list of names or a mapping, got {type(choice).__name__}"
@@ -73,10 +82,33 @@ class SentEnvironment:
         """Return the serialized surroundings of a function. A nested one inherits those of its caller."""
         if sources.given is not None:
             base = ProcessSurroundings.parse(sources.given.surroundings)
-        else:  # the executor of an app has Ray's command line
-            base = ProcessSurroundings(tuple(map(str, sys.argv)) if nesting.home is None else ())
+        elif nesting.home is None:
+            base = ProcessSurroundings(tuple(map(str, sys.argv)), settings=standard_settings.of_program())
+            if not self._initializer and not nesting.local_hosts:
+                initializers.warn_of_lost_settings()
+        else:  # the executor of an app has no command line of the user's
+            base = ProcessSurroundings()
         env = dict(base.env) | {name: os.environ.get(name) for name in self._names} | self._fixed
-        return ProcessSurroundings(base.argv, tuple(sorted(env.items()))).serialized()
+        initializer = self._initializer or base.initializer
+        return base._replace(env=tuple(sorted(env.items())), initializer=initializer).serialized()
+
+
+def own_process_key(surroundings: bytes) -> str:
+    """Return the process key of the functions that this process sends: see `core/catalog/process_keys.py`."""
+    if nesting.process_key and sources.given is not None and sources.given.surroundings == surroundings:
+        return nesting.process_key
+    return _new_process_key(surroundings, os.getpid())
+
+
+@cache
+def _new_process_key(surroundings: bytes, pid: int) -> str:
+    """Return the same key for as long as a process runs, also if it edits its code or changes its folder."""
+    try:
+        script = os.stat(sys.modules["__main__"].__file__ or "")
+        identity = repr((script.st_size, script.st_mtime_ns, sources.current().digest)).encode()
+    except (OSError, AttributeError):  # interactive programs have no family
+        identity = os.urandom(HALF)
+    return hashlib.sha256(identity + surroundings).hexdigest()[:HALF] + os.urandom(HALF // 2).hex()
 
 
 def _check(name: Any, value: Any) -> None:

@@ -194,7 +194,7 @@ class ExecutorConfig:
     )
     max_extra_processes: int = setting(
         4,
-        "The maximum number of [extra processes](executors.md#process-isolation) per executor.",
+        "The maximum number of [further processes](executors.md#processes) of a program on each executor.",
         minimum=0,
     )
     functions_per_executor: int = setting(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 import zmq
@@ -14,6 +15,7 @@ from ray_sched.core.runs.events import Event, PinArrived
 from ray_sched.core.runs.load import CacheLog, ExecutorLoad
 from ray_sched.errors import NoResourcesError
 from ray_sched.executor.run.call_history import History
+from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire.authentication import Authenticator
@@ -111,11 +113,13 @@ class EventQueue:
 class ExecutorBase:
     """Executor thread `tid` on `ip`. `Components` adds the parts, and each of them gets this object."""
 
-    def __init__(self, config: Config, ip: str, tid: int, kind: str, history: History) -> None:
+    def __init__(self, config: Config, ip: str, tid: int, kind: str, history: History, key: str = "") -> None:
         self.config = config
         self.ip = ip
         self.tid = tid
         self.kind = kind
+        self.key = key
+        """The key of a program's process; "" in the executor's actor."""
         self.place = f"{ip}:{tid}"
         self.history = history
         self.keys = Keys.of_executor(config.security.curve)
@@ -139,3 +143,8 @@ class ExecutorBase:
             breaker=CircuitBreaker.of_group(config),
         )
         self.authenticator = Authenticator(self.context, self.keys, config.user_ids)
+
+    def file_of(self, key: str, suffix: str) -> Path:
+        """Return the path of a file of the executor's actor, or of its process with this key."""
+        own = runtime_file(self.config, f"{self.ip}-{self.tid}")
+        return own.with_name(f"{own.name}-{key}{suffix}" if key else own.name + suffix)

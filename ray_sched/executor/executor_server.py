@@ -7,6 +7,7 @@
 | `io_thread` | does what must not wait for functions |
 | `occupancy` | which calls may run in the process at the same time |
 | `time_limits` | how functions are stopped |
+| `pool` | the processes of programs. Each has a server of its own, without ports. |
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ import logging
 import os
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Any, Final
 
 from ray_sched.basics.sleeping import sleep
@@ -24,11 +27,15 @@ from ray_sched.core.calls.programs import dag_call_of, program_of
 from ray_sched.core.catalog import nameless_releases
 from ray_sched.core.catalog.releases import ReleaseLoad, table_key
 from ray_sched.core.runs.events import DepartArrived
+from ray_sched.core.runs.load import CACHE_COUNTS
 from ray_sched.core.runs.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.io.io_thread import IoThread
 from ray_sched.executor.parts import DIED, Components
+from ray_sched.executor.pool.front import ActorParts, Front
+from ray_sched.executor.pool.process_reports import Actor
+from ray_sched.executor.pool.processes import Launcher
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.journal.runtime_folder import runtime_file
@@ -37,6 +44,9 @@ from ray_sched.wire.kinds import CPU, is_nameless, is_release
 
 logger = logging.getLogger(__name__)
 
+PROCESS_FIELDS: Final = "pid", "program", "memory_bytes"
+KILL_S: Final = 6.0
+"""How long a program's process may take beyond the time-out of a stop, for its exit hooks."""
 IN_FLIGHT_S: Final = 0.2
 """Time for which a stopping executor still accepts the calls of other schedulers."""
 GOSSIP_S: Final = 1.0
@@ -57,7 +67,8 @@ class ExecutorServer:
         owns_process: Whether programs may change the process's modules, paths and working directory.
             Otherwise functions use those of this process.
         is_local: Whether the executor runs in the process of a program. No new process follows `on_stuck`.
-        is_extra: Whether the executor is only for calls that others have refused.
+        launcher: With this, functions run in the processes of their programs, and not in this one.
+        actor: Set if this process is one of those.
         labels: The labels of the executor's Ray node.
     """
 
@@ -73,13 +84,17 @@ class ExecutorServer:
         on_release: Callable[[ReleaseLoad], None] = lambda release: None,
         owns_process: bool = False,
         is_local: bool = False,
-        is_extra: bool = False,
+        launcher: Launcher | None = None,
+        actor: Actor | None = None,
         labels: dict[str, str] | None = None,
     ) -> None:
         self.ip = ip or config.host
         self.tid = tid
         self.kind = kind
-        self.is_extra = is_extra
+        self._launcher = launcher
+        self._actor = actor
+        self._on_release = on_release
+        self._wanted: tuple[tuple[str, ...], bool] | None = None
         self._labels = labels or {}
         self.history = History(config.constants.remembered)
         self.history.report_to(entry_logger(logger, logging.DEBUG))
@@ -91,55 +106,80 @@ class ExecutorServer:
         self._owns_process = owns_process
         self._is_local = is_local
         self._release: LoadedRelease | LoadedNamelessRelease | None = None
-        if is_nameless(kind):
+        if launcher is not None:
+            pass  # the process of the release loads it
+        elif is_nameless(kind):
             key = nameless_releases.table_key(config)
             self._release = LoadedNamelessRelease(kind, key, on_release)
         elif is_release(kind):
             key = table_key(config.kvs.host, config.group_name)
             self._release = LoadedRelease(kind, key, runtime_file(config, "releases"), on_release)
-        self._threads: list[threading.Thread] = []
+        self._io_thread: threading.Thread | None = None
+        self._has_ended = threading.Event()
+        """Set when the run thread has closed its sockets."""
         self._stop_wait_ends_at: float | None = None
 
-    def start(self, on_bound: Callable[[], None] = lambda: None) -> None:
-        """Bind the ports, answer the calls that the previous process did not finish, and begin to work.
+    def start(self) -> None:
+        """Call `open`, and begin to work in new threads."""
+        self.open()
+        threading.Thread(target=self.run_in_this_thread, name=f"executor-{self.tid}-run", daemon=True).start()
 
-        `on_bound` is called before any function runs.
+    def open(self) -> None:
+        """Bind the ports, and read which calls the previous process did not finish.
 
         Raises PortTakenError or ConfigError if a port or the journal's folder cannot be used.
         """
-        self._parts = parts = Components(
+        self.parts = parts = Components(
             self._config, self.ip, self.tid, self.kind, self.history, self._owns_process, self._release,
-            is_local=self._is_local,
+            is_local=self._is_local, actor=self._actor, has_processes=self._launcher is not None,
         )  # fmt: skip
-        on_bound()
-        parts.reports.is_extra = self.is_extra
         parts.reports.labels = self._labels
+        if self._launcher is not None:
+            of_actor = ActorParts(
+                parts.reports, parts.prints, parts.endings.runs, parts.post, self._on_stuck, self._on_release
+            )
+            front = Front(parts, of_actor, self._launcher)
+            parts.use_processes(front)
+            if self._wanted is not None:
+                front.want(*self._wanted)
+            front.start()
         self._run_thread = RunThread(parts, self._on_departed)
         io_thread = IoThread(parts, self._run_thread, self._on_stuck)
-        for name, target in (("io", io_thread.run), ("run", self._run_thread.run)):
-            thread = threading.Thread(target=target, name=f"executor-{self.tid}-{name}", daemon=True)
-            self._threads.append(thread)
-            thread.start()
+        self._io_thread = threading.Thread(target=io_thread.run, name=f"executor-{self.tid}-io", daemon=True)
+        self._io_thread.start()
+
+    def run_in_this_thread(self) -> None:
+        """Receive calls and run functions, until `stop` is called."""
+        try:
+            self._run_thread.run()
+        finally:
+            self._has_ended.set()
 
     def load_release(self) -> None:
         """Let the executor of a release run the user's code. It takes no calls until that is done."""
         if self._release is not None:
             self._release.may_load.set()
+        elif self.parts.front is not None and is_release(self.kind):
+            self.parts.front.load_release()
 
     def want(self, functions: tuple[str, ...], *, is_alone: bool) -> None:
         """Set the functions with `setup` that this executor loads: see `LoadedNamelessRelease.want`."""
+        if self._launcher is not None:
+            self._wanted = functions, is_alone  # the Policy may say so before `start`
+            if self._io_thread is not None and self.parts.front is not None:
+                self.parts.front.want(*self._wanted)
+            return
         assert isinstance(self._release, LoadedNamelessRelease)
         self._release.want(functions, is_alone=is_alone)
 
     def status(self) -> dict[str, Any]:
         """Return its address, its functions, what it is doing, and its counters."""
-        parts, run_thread = self._parts, self._run_thread
+        parts = self.parts
         now = time.monotonic()
-        return {
+        status: dict[str, Any] = {
             "ip": self.ip,
             "tid": self.tid,
             "type": self.kind,
-            "extra": self.is_extra,
             "functions": list(parts.reports.functions),
             "utilization": parts.reports.last_utilization,
             "running": parts.reports.running,
@@ -157,43 +197,68 @@ class ExecutorServer:
             ],
             "queued": parts.queue.queued,
             "waiting": parts.queue.waiting,
-            **run_thread.counts,
-            **parts.endings.counts,
-            **self.cache_counts(),
-            "lost_results": parts.cloudburst_answers.lost,
-            "bad_messages": parts.receiver.bad_messages,
+            **self.counts(),
+            "processes": [],
         }
+        for process in parts.front.statuses() if parts.front else ():
+            for name in "doing", "queued", "waiting":
+                if name in process:
+                    status[name] += process[name]
+            status["processes"].append({name: process[name] for name in PROCESS_FIELDS})
+        return status
+
+    def counts(self) -> dict[str, int]:
+        """Return the executor's counters since its start, including those of its processes."""
+        parts = self.parts
+        counts = Counter(
+            **self._run_thread.counts,
+            **parts.endings.counts,
+            **parts.load.cache.counts,
+            lost_results=parts.cloudburst_answers.lost,
+            bad_messages=parts.receiver.bad_messages,
+        )
+        if parts.front is not None:
+            counts.update(parts.front.activity()[1])
+        return dict(counts)
 
     def cache_counts(self) -> dict[str, int]:
         """Return the hits, misses and fetched bytes of large inputs since the start."""
-        return self._parts.load.cache.counts.copy()
+        counts = self.counts()
+        return {name: counts[name] for name in CACHE_COUNTS}
 
     def prints(self, call_id: str) -> list[str]:
         """Return the lines that a call has printed: see `Prints.of`."""
-        return self._parts.prints.of(call_id)
+        of_processes = self.parts.front.prints(call_id) if self.parts.front else []
+        return self.parts.prints.of(call_id) + of_processes
+
+    def about(self, name: str) -> list[tuple[float, str]]:
+        """Return what has happened here to a call, a function or a DAG: see `Ring.about`."""
+        front = None if self._io_thread is None else self.parts.front
+        of_processes = front.about(name) if front else []
+        return sorted([*self.history.about(name), *of_processes], key=itemgetter(0))
 
     def runs_after(self, number: int, most: int = MAX_RETURNED) -> list[FinishedRun]:
         """Return the finished runs after a number: see `RunLog.after`."""
-        return self._parts.endings.runs.after(number, most)
+        if self.parts.front is not None:
+            self.parts.front.collect_runs()
+        return self.parts.endings.runs.after(number, most)
 
     @property
     def idle_s(self) -> float:
         """Seconds since the executor last had work."""
-        queue, reports = self._parts.queue, self._parts.reports
+        parts, queue = self.parts, self.parts.queue
         is_loading = self._release is not None and not self._release.functions
-        if (
-            is_loading
-            or queue.queued
-            or queue.waiting
-            or reports.utilization.working
-            or self._parts.async_calls.all
-        ):
+        has_work = parts.events.queued or queue.queued or queue.waiting or queue.has_pins
+        if is_loading or has_work or parts.reports.utilization.working or parts.async_calls.all:
             return 0.0
-        return time.monotonic() - max(self._run_thread.last_work, self._parts.async_calls.ended_at)
+        idle_s = time.monotonic() - max(self._run_thread.last_work, parts.async_calls.ended_at)
+        if parts.front is None:
+            return idle_s
+        return 0.0 if parts.front.is_loading else min(idle_s, parts.front.activity()[0])
 
     def depart(self, is_last: bool) -> None:
         """Take no more pins, finish all work, and leave. With `is_last`, the group sends no further calls."""
-        self._parts.post(DepartArrived(is_last and len(self._config.scheduler_ips) == 1))
+        self.parts.post(DepartArrived(is_last and len(self._config.scheduler_ips) == 1))
 
     def drain(self) -> bool:
         """Ask other schedulers to send no more calls. Return whether some of their calls may still run."""
@@ -205,7 +270,7 @@ class ExecutorServer:
         Native schedulers are told first. If their gossip named this executor after its departure, a
         Cloudburst scheduler would send it calls for ever.
         """
-        reports, now = self._parts.reports, time.monotonic()
+        reports, now = self.parts.reports, time.monotonic()
         outcomes = reports.outcomes
         if self._stop_wait_ends_at is None:
             has_both_kinds = len({each.is_native for each in outcomes.schedulers}) > 1
@@ -227,22 +292,23 @@ class ExecutorServer:
 
         A function that runs for longer than `timeout_s` keeps its thread until it returns.
         """
-        if not self._threads or self._parts.stopping.is_set():
+        if self._io_thread is None or self.parts.stopping.is_set():
             return
-        if self._config.shares_executors:
+        if self._config.shares_executors and self._actor is None:
             while not self._announce_stop():
                 sleep(IN_FLIGHT_S / 4)
         else:
-            self._parts.reports.stopped()
-        self._parts.stopping.set()
+            self.parts.reports.stopped()
+        if self.parts.front is not None:
+            self.parts.front.stop(timeout_s + KILL_S)
+        self.parts.stopping.set()
         deadline = time.monotonic() + (min(timeout_s, LOCAL_STOP_S) if self._is_local else timeout_s)
-        self._parts.receiver.wake()
-        for thread in self._threads:
-            thread.join(max(0.0, deadline - time.monotonic()))
-        if self._threads[-1].is_alive():
+        self.parts.receiver.wake()
+        self._io_thread.join(max(0.0, deadline - time.monotonic()))
+        if not self._has_ended.wait(max(0.0, deadline - time.monotonic())):
             self._run_thread.is_abandoned = True
-            self._parts.reports.end_all(DIED)
-            self._parts.close()
-        self._parts.exit_hooks.run()
+            self.parts.reports.end_all(DIED)
+            self.parts.close()
+        self.parts.exit_hooks.run()
         if isinstance(self._release, LoadedRelease):
             self._release.leave()

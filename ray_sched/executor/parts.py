@@ -27,6 +27,8 @@ from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.program_notices import ProgramNotices
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
+from ray_sched.executor.pool.front import Front
+from ray_sched.executor.pool.process_reports import Actor, ProcessReports
 from ray_sched.executor.process import alarm, leftovers, memory_guard, previous_process
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.executor.process.exit_hooks import ExitHooks
@@ -37,19 +39,20 @@ from ray_sched.executor.run.call_stack import CallStack, RunningFunction
 from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.event_loop import EventLoop, loop_of_local_groups
 from ray_sched.executor.run.missing_keys import MissingKeys
-from ray_sched.executor.run.occupancy import Occupancy, threads_left_running
+from ray_sched.executor.run.occupancy import Occupancy
 from ray_sched.executor.state.loaded_objects import LoadedObjects
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.user_library import CloudburstLibrary, UserLibrary
 from ray_sched.executor.state.value_cache import ValueCache
 from ray_sched.journal.journal_file import Journal
 from ray_sched.journal.record_file import PendingRecords
-from ray_sched.journal.runtime_folder import make_again, runtime_file, runtime_folder
+from ray_sched.journal.runtime_folder import make_again, runtime_folder
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
+from ray_sched.wire.kinds import is_release
 from ray_sched.wire.ports import STATUS, tcp
 
 MAX_WAITING: Final = 100_000
@@ -79,17 +82,23 @@ class Components(ExecutorBase):
         release: LoadedRelease | LoadedNamelessRelease | None = None,
         *,
         is_local: bool = False,
+        actor: Actor | None = None,
+        has_processes: bool = False,
     ) -> None:
-        super().__init__(config, ip, tid, kind, history)
+        super().__init__(config, ip, tid, kind, history, actor.spec.key if actor else "")
+        self.actor = actor
+        """Set in a program's process."""
+        self.front: Front | None = None
+        """Set in an actor whose functions run in the processes of their programs."""
         executor, constants = config.executor, config.constants
-        journal_path = runtime_file(config, f"{ip}-{tid}.journal")
-        self.runs_path = journal_path.with_suffix(".runs")
+        journal_path = self.file_of(self.key, ".journal")
         self._guarded_path = journal_path.with_suffix(memory_guard.SUFFIX)
+        self._guarded_name = self.file_of("", "").name
         self._linger_ms = LOCAL_LINGER_MS if is_local and not config.shares_executors else LINGER_MS
         self.release = release
         self._closing = threading.Lock()
         try:
-            self.receiver = Receiver(self, self._begin)
+            self.receiver = Receiver(self, self._begin, has_ports=actor is None)
             # Only now: the process that has the ports owns the files.
             self.unfinished = PendingRecords(journal_path, Destination)
             """The calls of Cloudburst's protocol."""
@@ -101,11 +110,15 @@ class Components(ExecutorBase):
             raise
         has_ended = self.unfinished.was_there
         self._next_entry = max(self.unfinished.all(), default=0) + 1
-        self.reports = Reports(
-            self, journal, on_channel=self.receiver.add_channel, replaces_process=has_ended
-        )
+        on_channel = self.receiver.add_channel
+        self.reports: Reports
+        if actor is None:
+            self.reports = Reports(self, journal, on_channel=on_channel, replaces_process=has_ended)
+        else:
+            self.reports = ProcessReports(self, journal, actor, on_channel)
+            has_ended = has_ended or actor.spec.follows_crash
         self.receiver.reports = self.reports
-        self.blobs = MachineBlobs(self, self.reports.kept)
+        self.blobs = MachineBlobs(self, self.reports.kept, actor.spec.origin if actor else None)
         self.reports.origin, self.reports.on_blob_orders = self.blobs.origin, self.blobs.carry_out
         self.prints = Prints(self.reports, self.place)
         self.previous_end = DIED
@@ -115,10 +128,11 @@ class Components(ExecutorBase):
         if owns_process:
             leftovers.merge_freed_blocks()
             self.exit_hooks.install(is_app=isinstance(release, LoadedRelease))
-            self.previous_end = previous_process.take_over(self._guarded_path).outcome()
+            self.previous_end = previous_process.take_over(self._guarded_path, self._guarded_name).outcome()
             self.prints.capture()
+        self.reports.has_processes = has_processes
         self.recovered = self.reports.begin(self.previous_end, has_ended=has_ended)
-        self.reports.running = release is None  # it gets no calls until the release is loaded
+        self.reports.running = not is_release(kind)  # it gets no calls until the release is loaded
         self.cloudburst_answers = CloudburstAnswers(self, self.reports, self.unfinished)
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s
         self._changes = ChangeCounters(config.kvs_host)
@@ -176,7 +190,6 @@ class Components(ExecutorBase):
             self.async_calls,
             self.load,
             self.programs,
-            self._left_running,
             can_restart=not is_local,
         )
         if self.programs is not None:
@@ -188,6 +201,15 @@ class Components(ExecutorBase):
         self.argument_reader = ArgumentReader(
             self, self.objects, self.cache, self.blobs, self.functions, self.missing_keys
         )
+
+    def use_processes(self, front: Front) -> None:
+        self.front = self.receiver.front = front
+        memory_guard.register(self._guarded_path, self._guarded_name)  # the guard exits when it finds no file
+
+    @property
+    def has_turn(self) -> bool:
+        """Whether no other process of the executor may run a function."""
+        return self.actor is None or self.actor.turn.is_held
 
     def post(self, event: Event | FunctionEvent) -> None:
         """Add an event, and wake the thread that waits for messages. Any thread may call this."""
@@ -215,11 +237,12 @@ class Components(ExecutorBase):
         with contextlib.suppress(OSError):  # the next call tries again
             make_again(self._guarded_path.parent)
             self.unfinished.renew()
-            if self.programs is not None and not self._guarded_path.exists() and not self._closing.locked():
-                previous_process.take_over(self._guarded_path)
-
-    def _left_running(self) -> list[str]:
-        return threads_left_running(self.loop.tasks(), [each.thread for each in self.stack.all.copy()])
+            if self._guarded_path.exists() or self._closing.locked():
+                return
+            if self.programs is not None:
+                previous_process.take_over(self._guarded_path, self._guarded_name)
+            elif self.front is not None:
+                memory_guard.register(self._guarded_path, self._guarded_name)
 
     def _set_alarm(self, of_stack: list[float]) -> bool:
         """Set the alarm for the time limits of the synchronous functions. Return whether one has a limit."""

@@ -233,14 +233,13 @@ def timeline(
     joined = {
         "{}:{}".format(*address): int((session.began_at + offset_s) * 1e6)
         for address, session in owner.sessions.by_address.items()
-        if address in executors.executors and address not in record.extras
+        if address in executors.executors
     }
-    extras = ["{}:{}".format(*address) for address in record.extras]
     memory = max((each.memory_bytes for each in executors.executors.values()), default=0)
     cpus = {each.name: executors.cpus_of(each.kind) for each in executors.executors.values()}
     record.first_read_at = record.first_read_at or now
     epoch = f"{record.first_read_at}/{offset_s}"
-    return Recorded(page, running, epoch, offset_s, joined, extras, memory, programs, cpus)
+    return Recorded(page, running, epoch, offset_s, joined, memory, programs, cpus)
 
 
 def _started_calls(owner: CallOwner, executors: ExecutorTable) -> Iterator[Call]:

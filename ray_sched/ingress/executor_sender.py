@@ -25,7 +25,8 @@ from ray_sched.errors import BadMessageError
 from ray_sched.ingress.port_watch import PortWatch
 from ray_sched.ingress.request_ports import Drop
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.local_channels import LocalChannel
+from ray_sched.wire.local_channels import LocalChannel, process_address
+from ray_sched.wire.message_types import split_process
 from ray_sched.wire.ports import Layout, tcp
 from ray_sched.wire.sockets import Channels, raise_socket_limit
 
@@ -89,6 +90,7 @@ class ExecutorSender:
         """True if `flush` has something to send or to report."""
         self._layout = layout
         self._place = lru_cache(MAX_PLACES)(self._place_of)
+        self._route = lru_cache(MAX_PLACES)(self._route_of)
         self._drop = drop
         self._reports: list[SendReport] = []
         self._next = defaultdict[str, defaultdict[Address, list[bytes]]](
@@ -107,8 +109,16 @@ class ExecutorSender:
         return sum(len(messages) for by_kind in self._held.values() for messages in by_kind.values())
 
     def send_typed(self, address: Address, body: bytes, message_type: bytes) -> None:
-        """Send a message of the native protocol to an executor's port for calls."""
-        self.push(self._place(address, CALL), body, message_type)
+        """Send a message of the native protocol to one of an executor's processes.
+
+        If that has no local channel, the message goes to the executor's port for calls.
+        """
+        of_process, of_executor = self._route(address, message_type)
+        self.push(of_process if of_process in self.local else of_executor, body, message_type)
+
+    def _route_of(self, address: Address, message_type: bytes) -> tuple[str, str]:
+        place = self._place(address, CALL)
+        return process_address(place, split_process(message_type)[1]), place
 
     def put(self, address: Address, kind: str, *messages: bytes) -> None:
         """Send messages with the next `flush`. `kind` is the port's name in the layout."""
@@ -254,8 +264,8 @@ class ExecutorSender:
             self._drop("push", f"the send queue to {address} is full")
         return sent
 
-    def has_local_channel(self, address: Address) -> bool:
-        return self._place(address, CALL) in self.local
+    def has_local_channel(self, address: Address, key: str = "") -> bool:
+        return process_address(self._place(address, CALL), key) in self.local
 
     def close_caller(self, address: str) -> None:
         """Close the socket to a client that has ended. A local channel ends with its peer."""

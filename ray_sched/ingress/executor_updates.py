@@ -26,6 +26,8 @@ from ray_sched.config import Config
 from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.sessions import ExecutorSession
+from ray_sched.core.catalog import process_keys
 from ray_sched.core.catalog.members import is_same_store
 from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE
 from ray_sched.core.cloudburst.handed_over_calls import BUSY_S, IDLE_UTILIZATION, executors_of
@@ -178,14 +180,29 @@ class ExecutorUpdates:
         """
         message = parse(internal_pb2.ThreadStatus, body)
         address = message.ip, message.tid
-        if is_over_tcp and message.session and self._out.has_local_channel(address):
+        if is_over_tcp and message.session and self._out.has_local_channel(address, message.process_key):
             return  # a late one: the executor has changed to its local channel, and repeats what is missing
         session = self._owner.sessions.by_address.get(address)
-        if session and session.has_state_of(message) and (executor := self._table.if_settled(address)):
+        link = session and session.unchanged_link(message)
+        if session and link and (executor := self._table.if_settled(address)):
             self._counts["statuses"] += 1
-            self._owner.on_runs(session, executor, message, now)
+            self._owner.on_runs(session, link, executor, message, now)
+        elif message.process_key:
+            self._on_process_state(session, message, now)
         else:
             self._on_state(address, message, len(body), now)
+
+    def _on_process_state(
+        self, session: ExecutorSession | None, message: internal_pb2.ThreadStatus, now: float
+    ) -> None:
+        """Process the status of a program's process. Without a session, the process has to repeat it."""
+        if not process_keys.is_valid(message.process_key):
+            raise BadMessageError("a status has an invalid process key")
+        if session is None or session.id != message.session or not self._startup.is_restored:
+            return
+        self._counts["statuses"] += 1
+        if not self._owner.sessions.is_outdated(session.address, message):
+            self._owner.on_process_status(session, message, now)
 
     def _on_state(self, address: Address, message: internal_pb2.ThreadStatus, size: int, now: float) -> None:
         kind, is_native = kinds.of_status(message), bool(message.session)
@@ -334,7 +351,7 @@ class ExecutorUpdates:
             utilization = 1.0 if utilization > 1.0 else 0.0  # NaN becomes 0
         return Status(
             ip, tid, functions, utilization, message.running or message.serves_ours, kinds.of_status(message),
-            message.process, bool(message.session), message.is_extra, tuple(message.labels.items()),
+            message.process, bool(message.session), tuple(message.labels.items()),
         )  # fmt: skip
 
     def _apply_status(self, status: Status, now: float) -> None:
@@ -351,7 +368,7 @@ class ExecutorUpdates:
             self._out.give_up(status.address, DEPART_FLUSH_MS)
         if changed and not status.running:
             self._owner.handed_over.on_executor_may_have_ended(status.address)
-        if changed and not status.is_extra:  # the Policy must not pin functions there
+        if changed:
             self._events.add(StatusReceived(status, now), urgent=not status.running)
         self._counts["statuses"] += 1
 
@@ -593,7 +610,6 @@ def _describe(executor: Executor, now: float) -> dict[str, Any]:
         "functions": sorted(executor.functions),
         "free": executor.free or executor.has_capacity,
         "overloaded": executor.overloaded,
-        "extra": executor.is_extra,
         "open_runs": _open_runs(executor),
         "utilization": round(executor.utilization, 3),
         "labels": dict(executor.labels),

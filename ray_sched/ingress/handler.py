@@ -158,6 +158,7 @@ class CallHandler:
             SHELVED_S,
         )
         self._dispatcher = owner.dispatcher
+        self._dispatcher.processes.is_running = self.programs.is_connected
         self._functions = owner.known
         for kind in config.kinds if config.ray_address else config.executor.kinds:
             self.table.to_add[kind] = ""  # until the Policy reports the supply

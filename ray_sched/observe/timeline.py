@@ -84,7 +84,6 @@ class Recorded(NamedTuple):
     unix_offset_s: float
     executors: dict[str, int]
     """As in `Recording`."""
-    extras: list[str]
     node_memory: int
     programs: dict[str, str]
     """The names of programs, by their ids without the last character."""
@@ -97,13 +96,11 @@ class Recording(NamedTuple):
 
     attempts: list[Attempt]
     executors: dict[str, int]
-    """The present executors as IP:THREAD, without `extras`, and when each has joined, in microseconds."""
+    """The present executors as IP:THREAD, and when each has joined, in microseconds."""
     dropped: int = 0
     """How many older attempts are missing."""
     node_memory: int = 0
     """The bytes that calls can reserve on the largest node."""
-    extras: frozenset[str] = frozenset()
-    """The extra processes, also former ones. They add no capacity to a group."""
 
 
 def as_json(recorded: Recorded) -> dict[str, Any]:
@@ -116,7 +113,6 @@ def as_json(recorded: Recorded) -> dict[str, Any]:
         "kept": page.kept,
         "dropped": page.dropped,
         "executors": recorded.executors,
-        "extras": recorded.extras,
         "node_memory": recorded.node_memory,
         "programs": recorded.programs,
         "attempts": [*_attempts_in(page.chunks, recorded)],
@@ -156,7 +152,7 @@ def download(read_page: Callable[[int], dict[str, Any]]) -> Recording:
             return download(read_page)
         rows += page["attempts"]
     attempts = [*map(Attempt._make, rows + page["running"])]
-    return Recording(attempts, page["executors"], dropped, page["node_memory"], frozenset(page["extras"]))
+    return Recording(attempts, page["executors"], dropped, page["node_memory"])
 
 
 def merged(runs: Sequence[Recording], last_s: float | None = None) -> Recording:
@@ -170,8 +166,7 @@ def merged(runs: Sequence[Recording], last_s: float | None = None) -> Recording:
         if (kept := [each for each in attempts if each.end_us >= since_us]) != attempts:
             attempts, dropped = kept, 0
     executors = {name: joined_us for run in runs for name, joined_us in run.executors.items()}
-    extras = frozenset(name for run in runs for name in run.extras)
-    return Recording(attempts, executors, dropped, max(run.node_memory for run in runs), extras)
+    return Recording(attempts, executors, dropped, max(run.node_memory for run in runs))
 
 
 # --- files ---
@@ -245,8 +240,6 @@ def as_file(run: Recording) -> bytes:
         args: dict[str, object] = {"name": executor}
         if track:
             args = {"name": f"{executor} +{track}", "executor": executor}
-        elif executor in run.extras:
-            args["is_extra"] = True
         elif executor in run.executors:
             args["joined_us"] = max(0, run.executors[executor] - first_us)
         events.append({"ph": "M", "name": "thread_name", **place, "args": args})
@@ -274,10 +267,9 @@ def read(path: str) -> Recording:
         threads = {e["tid"]: e["args"] for e in events if e["ph"] == "M" and e["name"] == "thread_name"}
         executors = {tid: str(args.get("executor") or args["name"]) for tid, args in threads.items()}
         joined = {executors[tid]: int(e["joined_us"]) for tid, e in threads.items() if "joined_us" in e}
-        extras = frozenset(executors[tid] for tid, args in threads.items() if args.get("is_extra"))
         attempts = [_attempt_of(each, executors) for each in events if each.get("cat") == CATEGORY]
         about = content["otherData"]
-        return Recording(attempts, joined, int(about["dropped_attempts"]), int(about["node_memory"]), extras)
+        return Recording(attempts, joined, int(about["dropped_attempts"]), int(about["node_memory"]))
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from None
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError) as error:

@@ -71,8 +71,6 @@ EVERY_NODE: Final = {
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
     # Ray's monitor may end the wrong executor, or the store. See `executor.process.memory_guard`.
     "RAY_memory_monitor_refresh_ms": "0",
-    # Processes that a function has started end with its executor.
-    "RAY_process_group_cleanup_enabled": "1",
 }
 """The variables of every Ray node that this package starts."""
 

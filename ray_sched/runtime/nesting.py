@@ -51,6 +51,8 @@ home: Home | None = None
 """The group of this executor; None if this process is not an executor."""
 release = ""
 """The kind of the app's release that this executor has loaded; "" if there is none."""
+process_key = ""
+"""In the process of a program on an executor: the key of that program, which its nested functions get."""
 local_hosts: Final[list[str]] = []
 """The addresses of the local groups in this process, the latest last. Their executors do not set `home`."""
 on_variable_read: Callable[[str], None] | None = None
@@ -122,6 +124,8 @@ _local_home: ContextVar[Home | None] = ContextVar("local_home", default=None)
 class _ThreadState(threading.local):
     imports: bool = False
     """Whether this thread imports modules for a function."""
+    initializes: bool = False
+    """Whether it runs a program's initializer."""
 
 
 _thread = _ThreadState()
@@ -204,6 +208,21 @@ def setting_up() -> Iterator[None]:
         setups.pop()
 
 
+@contextmanager
+def initializing() -> Iterator[None]:
+    """Mark a program's initializer. It counts as an import and as a `setup`."""
+    _thread.initializes = True
+    try:
+        with importing(), setting_up():
+            yield
+    finally:
+        _thread.initializes = False
+
+
+def is_initializing() -> bool:
+    return _thread.initializes
+
+
 def is_importing() -> bool:
     return _thread.imports
 
@@ -219,7 +238,7 @@ def current() -> Caller | None:
     """Return the function for which this thread works."""
     if (function := caller.get()) is not None or not _running:
         return function
-    if threading.current_thread() is threading.main_thread():  # no function started this thread
+    if threading.current_thread() is threading.main_thread() and home is None:  # no function started it
         return None
     if local_hosts:  # the thread may as well be the program's, or an actor's
         return None
@@ -259,6 +278,10 @@ def library() -> Any:
 def outer_call() -> OuterCall | None:
     """Return what the calls of this thread inherit. Raises BadMessageError while modules are imported."""
     if _thread.imports:
+        if _thread.initializes:
+            raise BadMessageError(
+                "an initializer cannot call remote functions: use `setup`, or a cached function"
+            )
         raise BadMessageError(
             "a module calls remote functions when executors import it: put these calls under "
             'if __name__ == "__main__":'

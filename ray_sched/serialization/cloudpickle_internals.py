@@ -8,7 +8,8 @@ of joblib do.
 """
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from itertools import repeat
 from types import ModuleType
@@ -84,3 +85,11 @@ def tracked_id(cls: type) -> str:
 def _is_by_value(module: ModuleType) -> bool:
     is_active = _is_executor or _is_dumping.get()
     return (is_active and own_modules.is_own(module.__name__)) or _deciders[0](module)
+
+
+def remove_globals(reduced: Any, objects: Mapping[str, Any]) -> None:
+    """Remove the global variables that have these objects from the reduction of a function."""
+    with suppress(IndexError, KeyError, TypeError):  # with another layout, they are sent as usual
+        variables = reduced[2][1]["__globals__"]
+        for name in [name for name in variables if name in objects and variables[name] is objects[name]]:
+            del variables[name]

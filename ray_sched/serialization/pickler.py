@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final
 
 import cloudpickle
 
+from ray_sched.serialization import cloudpickle_internals
 from ray_sched.serialization.cloudpickle_internals import ByValuePickler
 from ray_sched.serialization.lazy_annotations import LAZY_REDUCERS, with_readable_annotations
 
@@ -24,6 +25,8 @@ REDUCERS: Final[dict[type, Callable[[Any], Any]]] = {**LAZY_REDUCERS}
 """By type: the reducers that take precedence over those of cloudpickle and `copyreg`."""
 _PRIVATE_PATHLIB: Final = "pathlib._local"
 """Python 3.13 defines the path classes in this module, which earlier versions do not have."""
+initialized: Final[dict[str, Any]] = {}
+"""On an executor: the script's global variables that the initializer has made. Each process has its own."""
 
 
 class Pickler(ByValuePickler):
@@ -40,6 +43,8 @@ class Pickler(ByValuePickler):
             if type(obj) is not FunctionType or (readable := with_readable_annotations(obj)) is obj:
                 raise
             reduced = super().reducer_override(readable)
+        if initialized and type(obj) is FunctionType and reduced is not NotImplemented:
+            cloudpickle_internals.remove_globals(reduced, initialized)
         if type(obj) is not FunctionType or not obj.__closure__ or reduced is NotImplemented:
             return reduced
         # cloudpickle gives each function its own empty cells, so closures would not share their variables.

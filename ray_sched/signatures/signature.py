@@ -43,7 +43,7 @@ _MAX_TEXT: Final = 2000
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
-def signature_of(function: Any, names: Mapping[str, Any] | None = None) -> str:
+def signature_of(function: Any, names: Mapping[str, Any] | None = None, process: str = "") -> str:
     """Return the signature of a function, or of a tuple `(cls, args)`, as a client registers it.
 
     It is a JSON object: `text`, as Python writes it; `doc`, the first paragraph of the docstring;
@@ -54,7 +54,7 @@ def signature_of(function: Any, names: Mapping[str, Any] | None = None) -> str:
     have "".
 
     A process that has not imported pydantic writes `outlines` of the types, and `with_schemas` makes the
-    schemas later. `names` are those from `names_in`, if they are known.
+    schemas later. `names` are those from `names_in`, if they are known. `process` is `Traits.process`.
     """
     names = names_in(function) if names is None else names
     signature = callers_signature(function, names)
@@ -69,6 +69,8 @@ def signature_of(function: Any, names: Mapping[str, Any] | None = None) -> str:
         "result": {},
         "sends": [ITEMS] if is_generator(function) else _sent_by(signature.return_annotation),
     }
+    if process:
+        described["process"] = process
     if further := [name for name in decorators_parameters(function) if name not in signature.parameters]:
         described["decorators_parameters"] = further
     result = result_of(signature)
@@ -99,8 +101,10 @@ def traits_in(signature: bytes) -> Traits:
     if not signature:
         return CLOUDBURST_FUNCTION
     try:
-        return NATIVE_CLASS if "is_class" in json.loads(signature) else NATIVE_FUNCTION
-    except (ValueError, TypeError, RecursionError):
+        described = json.loads(signature)
+        traits = NATIVE_CLASS if "is_class" in described else NATIVE_FUNCTION
+        return traits._replace(process=str(described.get("process", "")))
+    except (ValueError, TypeError, AttributeError, RecursionError):
         return CLOUDBURST_FUNCTION
 
 

@@ -86,15 +86,14 @@ def heading(path: str) -> str:
 
 
 def _most_executors(run: Recording) -> list[str]:
-    """Return the executors at the moment when a run had most. Extra processes do not count.
+    """Return the executors at the moment when a run had most.
 
     One that has left was there from its first attempt to its last.
     """
     spans_us: dict[str, tuple[float, float]] = {name: (at, math.inf) for name, at in run.executors.items()}
     for each in run.attempts:
-        if each.executor not in run.extras:
-            from_us, to_us = spans_us.get(each.executor, (math.inf, -math.inf))
-            spans_us[each.executor] = min(from_us, each.start_us), max(to_us, each.end_us)
+        from_us, to_us = spans_us.get(each.executor, (math.inf, -math.inf))
+        spans_us[each.executor] = min(from_us, each.start_us), max(to_us, each.end_us)
     starts_us, ends_us = (sorted(span[side] for span in spans_us.values()) for side in (0, 1))
     at_us = max(starts_us, key=lambda at: bisect_right(starts_us, at) - bisect_left(ends_us, at), default=0)
     most = [name for name, (from_us, to_us) in spans_us.items() if from_us <= at_us <= to_us]

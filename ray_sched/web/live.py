@@ -260,6 +260,7 @@ def _executor(executor: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, 
         "utilization": executor["utilization"],
         "functions": [*dict.fromkeys(map(title, executor["functions"]))],
         "running": running,
+        "processes": own.get("processes", []),
     }
 
 

@@ -537,7 +537,7 @@ class BlobWrite(_message.Message):
     def __init__(self, blob: _Optional[_Union[_cloudburst_pb2.BlobRef, _Mapping]] = ..., key: _Optional[str] = ..., lattice_type: _Optional[int] = ..., ttl_s: _Optional[int] = ...) -> None: ...
 
 class Outcome(_message.Message):
-    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored", "cannot_load", "is_stored", "occupancy", "needs_other_python")
+    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored", "cannot_load", "is_stored", "is_refused", "needs_other_python")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         DONE: _ClassVar[Outcome.Kind]
@@ -567,7 +567,7 @@ class Outcome(_message.Message):
     STORED_FIELD_NUMBER: _ClassVar[int]
     CANNOT_LOAD_FIELD_NUMBER: _ClassVar[int]
     IS_STORED_FIELD_NUMBER: _ClassVar[int]
-    OCCUPANCY_FIELD_NUMBER: _ClassVar[int]
+    IS_REFUSED_FIELD_NUMBER: _ClassVar[int]
     NEEDS_OTHER_PYTHON_FIELD_NUMBER: _ClassVar[int]
     run: int
     kind: Outcome.Kind
@@ -578,18 +578,19 @@ class Outcome(_message.Message):
     stored: bytes
     cannot_load: bool
     is_stored: bool
-    occupancy: int
+    is_refused: bool
     needs_other_python: bool
-    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ..., cannot_load: bool = ..., is_stored: bool = ..., occupancy: _Optional[int] = ..., needs_other_python: bool = ...) -> None: ...
+    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ..., cannot_load: bool = ..., is_stored: bool = ..., is_refused: bool = ..., needs_other_python: bool = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("number", "progress", "runs", "values", "outcomes", "missed", "notes")
+    __slots__ = ("number", "progress", "runs", "values", "outcomes", "missed", "lost_until", "notes")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     RUNS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     OUTCOMES_FIELD_NUMBER: _ClassVar[int]
     MISSED_FIELD_NUMBER: _ClassVar[int]
+    LOST_UNTIL_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
     number: int
     progress: _containers.RepeatedCompositeFieldContainer[CallProgress]
@@ -597,8 +598,9 @@ class Report(_message.Message):
     values: _containers.RepeatedScalarFieldContainer[bytes]
     outcomes: _containers.RepeatedCompositeFieldContainer[Outcome]
     missed: _containers.RepeatedScalarFieldContainer[int]
+    lost_until: int
     notes: _containers.RepeatedCompositeFieldContainer[RunNote]
-    def __init__(self, number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., runs: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., outcomes: _Optional[_Iterable[_Union[Outcome, _Mapping]]] = ..., missed: _Optional[_Iterable[int]] = ..., notes: _Optional[_Iterable[_Union[RunNote, _Mapping]]] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., runs: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., outcomes: _Optional[_Iterable[_Union[Outcome, _Mapping]]] = ..., missed: _Optional[_Iterable[int]] = ..., lost_until: _Optional[int] = ..., notes: _Optional[_Iterable[_Union[RunNote, _Mapping]]] = ...) -> None: ...
 
 class RunNote(_message.Message):
     __slots__ = ("run", "fetch_us", "overlaps", "has_waited", "run_us", "arguments")

@@ -169,7 +169,7 @@ class Variable(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Value(_message.Message):
-    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "lines", "surroundings", "log_levels", "needs", "run_began", "items", "joined", "joint", "blob", "input", "parts")
+    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "lines", "surroundings", "log_levels", "needs", "items", "joined", "joint", "blob", "input", "parts")
     class AnnotationNamesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -200,7 +200,6 @@ class Value(_message.Message):
     SURROUNDINGS_FIELD_NUMBER: _ClassVar[int]
     LOG_LEVELS_FIELD_NUMBER: _ClassVar[int]
     NEEDS_FIELD_NUMBER: _ClassVar[int]
-    RUN_BEGAN_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     JOINT_FIELD_NUMBER: _ClassVar[int]
@@ -223,22 +222,25 @@ class Value(_message.Message):
     surroundings: bytes
     log_levels: _containers.ScalarMap[str, int]
     needs: _containers.RepeatedScalarFieldContainer[str]
-    run_began: float
     items: int
     joined: _containers.RepeatedScalarFieldContainer[int]
     joint: bytes
     blob: BlobRef
     input: str
     parts: _containers.RepeatedCompositeFieldContainer[Part]
-    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., lines: _Optional[_Iterable[_Union[SourceLines, _Mapping]]] = ..., surroundings: _Optional[bytes] = ..., log_levels: _Optional[_Mapping[str, int]] = ..., needs: _Optional[_Iterable[str]] = ..., run_began: _Optional[float] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ...) -> None: ...
+    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., lines: _Optional[_Iterable[_Union[SourceLines, _Mapping]]] = ..., surroundings: _Optional[bytes] = ..., log_levels: _Optional[_Mapping[str, int]] = ..., needs: _Optional[_Iterable[str]] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ...) -> None: ...
 
 class SentSurroundings(_message.Message):
-    __slots__ = ("argv", "env")
+    __slots__ = ("argv", "env", "settings", "initializer")
     ARGV_FIELD_NUMBER: _ClassVar[int]
     ENV_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    INITIALIZER_FIELD_NUMBER: _ClassVar[int]
     argv: _containers.RepeatedScalarFieldContainer[bytes]
     env: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, argv: _Optional[_Iterable[bytes]] = ..., env: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    settings: str
+    initializer: bytes
+    def __init__(self, argv: _Optional[_Iterable[bytes]] = ..., env: _Optional[_Iterable[bytes]] = ..., settings: _Optional[str] = ..., initializer: _Optional[bytes] = ...) -> None: ...
 
 class Part(_message.Message):
     __slots__ = ("content", "file", "index", "key", "range")

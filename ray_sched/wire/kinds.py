@@ -56,15 +56,6 @@ def without_nameless(kind: str) -> str:
     return parts_of(kind)[1] if is_nameless(kind) else kind
 
 
-def of_extra(kind: str) -> str:
-    """Return the name under which the extra executors of a kind are counted. It is no kind itself.
-
-    Extra executors take calls that cannot share a process with running ones
-    (`core/scheduling/displaced_calls.py`).
-    """
-    return f"extra {kind}"
-
-
 def of_function(function: cb.Dag.FunctionReference) -> str:
     return function.kind or (GPU if function.gpu else CPU)
 

@@ -55,7 +55,7 @@ class LocalChannel:
     A message of more than `max_bytes` breaks the connection.
     """
 
-    def __init__(self, socket: sockets.socket, max_bytes: int) -> None:
+    def __init__(self, socket: sockets.socket, max_bytes: int, max_unsent: int = HIGH_WATER_MARK) -> None:
         socket.setblocking(True)  # for the writer thread; all other calls have `_DONT_WAIT`
         socket.setsockopt(sockets.SOL_SOCKET, sockets.SO_SNDBUF, BUFFER_BYTES)
         self.received: deque[list[bytes]] = deque()
@@ -64,6 +64,7 @@ class LocalChannel:
         """In the Ingress: the ZeroMQ address that the peer has named in its first message."""
         self._socket = socket
         self._max_bytes = max_bytes
+        self._max_unsent = max_unsent
         self._start = b""
         """The start of the next message's length."""
         self._missing: memoryview | None = None
@@ -98,7 +99,7 @@ class LocalChannel:
         """Send what fits into the socket, and leave the rest to the writer thread."""
         unsent = self._unsent
         with self._lock:
-            if len(unsent) >= HIGH_WATER_MARK:
+            if len(unsent) >= self._max_unsent:
                 return False
             if unsent:
                 unsent.append(frame)
@@ -239,7 +240,7 @@ class LocalListener:
                 socket, _ = self._socket.accept()
             except OSError:
                 return
-            if _is_same_user(socket):
+            if is_same_user(socket):
                 yield LocalChannel(socket, self._max_bytes)
             else:
                 socket.close()
@@ -256,7 +257,7 @@ def connect(address: str, own_address: str, max_bytes: int) -> LocalChannel | No
         socket = on_failure.enter_context(sockets.socket(sockets.AF_UNIX))
         socket.setblocking(False)
         socket.connect(_name_of(address))
-        if _is_same_user(socket):
+        if is_same_user(socket):
             channel = LocalChannel(socket, max_bytes)
             channel.send([own_address.encode()])
             on_failure.pop_all()
@@ -264,11 +265,16 @@ def connect(address: str, own_address: str, max_bytes: int) -> LocalChannel | No
     return None
 
 
+def process_address(executor_address: str, key: str) -> str:
+    """Return the address by which one process of an executor names itself on its channel."""
+    return f"{executor_address}/{key}" if key else executor_address
+
+
 def _name_of(address: str) -> str:
     return f"\0ray_sched-{os.geteuid()}-{address}"
 
 
-def _is_same_user(socket: sockets.socket) -> bool:
+def is_same_user(socket: sockets.socket) -> bool:
     """Return whether the peer is a process of this user. Any user can bind or reach any name."""
     found = socket.getsockopt(sockets.SOL_SOCKET, sockets.SO_PEERCRED, CREDENTIALS.size)
     return bool(CREDENTIALS.unpack(found)[1] == os.geteuid())

@@ -36,6 +36,10 @@ CREDIT: Final = type_named("credit")
 
 BLOB_ORDERS: Final = type_named("blob-orders")
 RECALL: Final = type_named("recall")
+RETIRE: Final = type_named("retire")
+"""The body is the key of a process whose programs have ended."""
+KILL: Final = type_named("kill")
+"""The body is the key of a process whose calls are all cancelled. It is killed if it does not respond."""
 RUN: Final = type_named("run")
 ANSWERS: Final = type_named("answers")
 LEAVE: Final = type_named("leave")
@@ -61,6 +65,17 @@ CATCH_UP: Final = b"ray_sched/catch-up"
 
 NONE_OPEN: Final = "none open"
 """The `response_id` in the reply to a `Cancellation` that has found no call that waits or runs."""
+
+
+def for_process(message_type: bytes, key: str) -> bytes:
+    """Return the type of a message for one process of an executor: see `core/catalog/process_keys.py`."""
+    return message_type + b"@" + key.encode() if key else message_type
+
+
+def split_process(message_type: bytes) -> tuple[bytes, str]:
+    """Undo `for_process`."""
+    plain, _, key = message_type.partition(b"@")
+    return plain, key.decode(errors="replace")
 
 
 class ExecutorCounts(NamedTuple):

@@ -195,7 +195,7 @@ def test_a_class_in_a_dag_counts_all_calls_in_one_object(neighbours: Neighbours,
     eventually(lambda: len(neighbours.client._kvs.existing(keys)) == 40, "all calls have ended")
     assert [*map(neighbours.client.get, keys)] == [*range(1, 41)]
     traits = neighbours.actors[names.SCHEDULER]._catalog.store.traits(["counter"])
-    assert traits["counter"] == (registrar == "ours", True), "a restarted Scheduler reads the same"
+    assert traits["counter"][:2] == (registrar == "ours", True), "a restarted Scheduler reads the same"
 
 
 @pytest.mark.slow

@@ -21,6 +21,8 @@ from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.code import definitions, sources
 from ray_sched.code.surroundings import SentEnvironment
+from ray_sched.core.catalog.function_settings import NATIVE_FUNCTION
+from ray_sched.core.catalog.process_keys import process_key
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.process.call_settings import CallSettings
@@ -82,13 +84,15 @@ def _serve(folder: Path) -> None:
     archive = b""
     nesting.on_warning = warned.append
     program_warnings.can_reach_program = lambda: True
-    functions = Functions(
-        lambda key: None,
-        None,
-        LoadedPrograms(folder / "programs", lambda name: archive, CallSettings(owns_process=True)),
-    )
+    programs = LoadedPrograms(folder / "programs", lambda name: archive, CallSettings(owns_process=True))
+    key = ""
     while sys.stdin.buffer.peek(1):  # type: ignore[attr-defined]
         name, body, archive, arguments = pickle.load(sys.stdin.buffer)
+        if key != (key := process_key(name, NATIVE_FUNCTION)):
+            # In place of a new process, which would import the installed packages again for each test.
+            programs.enter(None)
+            programs._known.clear()
+            functions = Functions(lambda key: None, None, programs)
         try:
             function = functions.get(name, 0, body)
             unpickling.running = functools.partial(functions.version_of, name)

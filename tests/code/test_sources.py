@@ -39,7 +39,7 @@ def test_a_module_from_the_working_copy_gets_a_warning(
     monkeypatch.setattr(logger, "warning", lambda text, top, place: warned.append(top))
     write(tmp_path, ["plugin.py"])
     files = sources.pack(sources.Manifest("", {}, [str(tmp_path)], ""), {})
-    program = LoadedProgram(files, tmp_path / "runtime/programs/one")
+    program = LoadedProgram(files, tmp_path / "runtime/programs/one", None)
     for top in "plugin", "json", "missing":
         _warn_if_unsent(top, program)
     assert warned == ["plugin"]

@@ -28,7 +28,7 @@ def check_table(table: ExecutorTable) -> None:
             assert (executor in table.with_capacity[kind]) == (
                 executor.has_capacity and executor.kind == kind
             )
-            is_counted = executor.reports and executor.kind == kind and not executor.is_extra
+            is_counted = executor.reports and executor.kind == kind
             assert (executor in table.reporting[kind]) == is_counted
     for pool in [*table.functions.values(), *table.free.values(), *table.with_capacity.values()]:
         for executor in pool:

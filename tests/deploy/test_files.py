@@ -332,7 +332,6 @@ def test_all_pods_have_one_image_and_run_at_full_speed(manifest: dict[str, Any])
         for name in ("RAY_worker_niceness", "RAY_memory_monitor_refresh_ms"):
             assert {"name": name, "value": "0"} in container["env"]
         for name in (
-            "RAY_process_group_cleanup_enabled",
             "RAY_ROTATION_MAX_BYTES",
             "RAY_ROTATION_BACKUP_COUNT",
         ):

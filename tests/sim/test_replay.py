@@ -102,12 +102,12 @@ def test_what_cannot_be_replayed_is_refused(tmp_path: Path) -> None:
     assert "is not a file of `ray-sched timeline`" in sim(tmp_path, burst(1, priority=2**40)).output
 
 
-def test_extra_processes_and_replaced_executors_do_not_enlarge_the_recorded_cluster(tmp_path: Path) -> None:
+def test_replaced_executors_do_not_enlarge_the_recorded_cluster(tmp_path: Path) -> None:
     calls = [
         call("replaced", 0, 0)._replace(executor="10.0.0.1:7"),
-        call("beside", 0, 0, 3, overlaps=True)._replace(executor="10.0.0.1:8"),
+        call("beside", 0, 0, 3, overlaps=True),
         call("later", 0, 0, 3),
     ]
-    run = Recording(calls, {EXECUTORS[0]: 0, EXECUTORS[1]: 2_000_000}, extras=frozenset({"10.0.0.1:8"}))
+    run = Recording(calls, {EXECUTORS[0]: 0, EXECUTORS[1]: 2_000_000})
     timeline.write(run, file := tmp_path / "run.json")
     assert replay.heading(str(file)).startswith(f"{file}: 3 calls took 3.00 s on 2 executors.")

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.core.runs.run_log import ALL, RunLog
+from ray_sched.core.runs.run_log import RunLog
 from ray_sched.ingress.call_reports import CallReport
 from ray_sched.signatures.signature import signature_of
 from ray_sched.web import recent_calls
@@ -155,16 +155,6 @@ def test_runs_add_details_but_do_not_change_a_state() -> None:
     assert [rows["refused"][name] for name in ("waited_ms", "ran_ms", "error")] == [0, None, "no executor"]
     assert (rows["paused"]["attempts"], rows["paused"]["next_attempt_at"]) == (1, 20.0)
     assert [row["id"] for row in recent_calls.latest(view, "valueERROR", "f", 9, "waiting")] == ["paused"]
-
-
-def test_runs_of_the_process_before_are_not_counted_again() -> None:
-    before, runs = RunLog(10), RunLog(10)
-    for id in ("1", "2", "stopped"):
-        before.add(id, "f", "", 1.0, 1.0, ("", ""))
-    runs.restore(before.after(ALL))
-    runs.add("new", "f", "", 2.0, 1.0, ("", ""))
-    assert [run.id for run in runs.after(0)] == ["stopped", "new"]
-    assert [run.id for run in runs.after(ALL)] == ["1", "2", "stopped", "new"]
 
 
 def arguments_of(function: Any) -> Any:

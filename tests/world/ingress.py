@@ -64,7 +64,7 @@ class _Sender:
     def __init__(self, ingress: HandlerHarness) -> None:
         self._ingress = ingress
 
-    def has_local_channel(self, address: Address) -> bool:
+    def has_local_channel(self, address: Address, key: str = "") -> bool:
         return False
 
     def flush(self, now: float) -> list[Any]:

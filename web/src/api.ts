@@ -18,6 +18,7 @@ export interface Executor {
   utilization: number;
   functions: string[];
   running: { function: string; seconds: number }[];
+  processes: { pid: number; program: string; memory_bytes: number }[];
 }
 
 /** Executors of a kind. */

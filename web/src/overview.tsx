@@ -99,6 +99,13 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
         ])}
       />
       <Figures
+        title="Processes"
+        head={["Executor", "Process", "Program", "MB"]}
+        rows={live.executors.flatMap(({ address, processes }) =>
+          processes.map(({ pid, program, memory_bytes }) => [address, `${pid}`, program, number(memory_bytes / 1e6)]),
+        )}
+      />
+      <Figures
         title="Large results"
         head={["Node", "Results", "MB"]}
         rows={live.results.map(({ machine, results, bytes }) => [machine, number(results), number(bytes / 1e6)])}

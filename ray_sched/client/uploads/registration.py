@@ -31,9 +31,11 @@ from ray_sched.code.contents import ChangeCounts, Contents
 from ray_sched.code.definitions import ReachedCode, WholeArgument, captured_with, in_results, missing_in
 from ray_sched.code.function_code import build_function, check_callable
 from ray_sched.code.large_variables import Piece
+from ray_sched.code.surroundings import own_process_key
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
-from ray_sched.core.catalog.registry import FUNCTIONS, GENERATED_MARK
+from ray_sched.core.catalog.process_keys import generated_name
+from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.runtime import nesting, program_warnings
 from ray_sched.runtime.needs import Hold, Needs, noted
 from ray_sched.runtime.served import Served
@@ -347,7 +349,7 @@ class Registration:
         return message
 
     def _generated(self, digest: str) -> str:
-        name = f"{self.title}{GENERATED_MARK}{digest[:12]}"
+        name = generated_name(self.title, digest, own_process_key(self._client.environment.surroundings()))
         if self._settings == NO_SETTINGS:
             return name
         return private_name(name, self._settings._replace(program=self._client.calls.program))

@@ -13,7 +13,7 @@ import random
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import ray_sched
@@ -38,6 +38,8 @@ def start(
     executors: int | None = None,
     prints: bool = True,
     env: EnvChoice | None = None,
+    initializer: Callable[..., object] | None = None,
+    initargs: Iterable[Any] = (),
 ) -> Client:
     """Start a group on this machine, and return its client.
 
@@ -54,6 +56,8 @@ def start(
         executors: The number of executors. Default: one per CPU core, and at least 3.
         prints: Forward the output and log records of remote functions to this program's stderr.
         env: See `connect`. Executors also inherit this program's current environment variables.
+        initializer: See `connect`.
+        initargs: The arguments of `initializer`.
 
     Raises:
         ConfigError: A setting is invalid, or the policy cannot be loaded.
@@ -87,7 +91,10 @@ def start(
         from ray_sched.client.transport.presence import at_exit
 
         group.wait_for("usable")
-        client = connect(settings.address, prints=prints, env=env, timeout_s=settings.start_timeout_s / 4)
+        client = connect(
+            settings.address, timeout_s=settings.start_timeout_s / 4, prints=prints, env=env,
+            initializer=initializer, initargs=initargs,
+        )  # fmt: skip
     except BaseException:
         group.stop()
         raise

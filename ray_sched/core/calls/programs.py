@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, Protocol
 
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.call import ID_LENGTH as ID_LENGTH
-from ray_sched.core.calls.call import Call, count_of
+from ray_sched.core.calls.call import Call, CallerId, count_of
 from ray_sched.wire.codec import check_names
 from ray_sched.wire.sizes import MAX_NAME_BYTES
 
@@ -148,6 +148,11 @@ class Programs:
     def is_running(self, id: str) -> bool:
         """Return whether a program is known, and has neither ended nor been taken for dead."""
         return id in self._known
+
+    def is_connected(self, turn: CallerId) -> bool:
+        """Return whether the program with this `Call.turn` runs, and its connection has not closed."""
+        found = (self._known.get(f"{turn!s}{last:x}") for last in range(16))  # a turn lacks the last digit
+        return any(each is not None and not each.program.closed_at for each in found)
 
     def add(self, id: str, address: str, now: float) -> None:
         """Note a program, which may not have reported yet. Raises BadMessageError."""

@@ -59,8 +59,8 @@ def _state_in(phase: str, detail: Any) -> State:
     if phase == DONE:
         return Ended(*detail)
     if phase == SENT:
-        executors, session, candidates = detail
-        return Sent(executors[0], session, candidates) if session else HandedOver(executors, candidates)
+        executors, session, *rest = detail
+        return Sent(executors[0], session, *rest) if session else HandedOver(executors, *rest)
     reason, *fields = detail
     return _HELD[reason](*fields)
 
@@ -69,8 +69,7 @@ def placed_calls(records: Iterable[Record]) -> Iterator[tuple[str, tuple[Address
     """Yield the id of each call that was sent or handed over, with its executors."""
     for event, ids, _, detail, _ in records:
         if event in (SEND, HAND_OVER):
-            executors, _, _ = detail
-            yield from ((id, executors) for id in ids)
+            yield from ((id, detail[0]) for id in ids)
 
 
 def values_of(results: Sequence[Result]) -> list[object]:

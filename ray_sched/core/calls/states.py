@@ -39,6 +39,8 @@ class Sent:
     executor: Address
     session: int
     candidates: tuple[Candidates]
+    process: str = ""
+    """The key of the executor's process that has the call."""
     rule: str = field(default="", compare=False)
     """Why the policy has chosen the executor. This is not in the journal."""
 
@@ -49,7 +51,7 @@ class Sent:
 
     @property
     def detail(self) -> Detail:
-        return (self.executor,), self.session, self.candidates
+        return (self.executor,), self.session, self.candidates, self.process
 
 
 @dataclass(slots=True)

@@ -47,6 +47,8 @@ class Traits(NamedTuple):
     """True if a native client has registered the function, so it may use what Cloudburst executors lack."""
     keeps_state: bool
     """True if a call may see what earlier calls on its executor have changed."""
+    process: str = ""
+    """The key of the program that has registered it, if that is known: see `process_keys.py`."""
 
 
 NATIVE_FUNCTION: Final = Traits(is_native=True, keeps_state=False)

@@ -26,7 +26,7 @@ from typing import Final
 
 from ray_sched.core.calls.call import NO_SIZES, Call, Header
 from ray_sched.core.catalog.dag_plans import Plan
-from ray_sched.core.catalog.function_settings import NATIVE_FUNCTION, Traits, traits_of
+from ray_sched.core.catalog.function_settings import Traits, traits_of
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.errors import BadMessageError
@@ -162,7 +162,8 @@ class CloudburstExecutors:
             elif table.native and any([executor.takes_runs for executor in holders]):
                 is_on_native = True
             else:
-                is_free = self._traits_of(function.name) == NATIVE_FUNCTION
+                traits = self._traits_of(function.name)
+                is_free = traits.is_native and not traits.keeps_state
                 is_on_native = is_free and self.has_native(function.kind, now)
             if not is_on_native:
                 return False

@@ -99,15 +99,13 @@ class Availability:
         self.with_capacity = defaultdict[str, ExecutorPool](ExecutorPool)
         """Executors that report their load and have capacity, by kind."""
         self.reporting = defaultdict[str, IndexedSet](IndexedSet)
-        """The executors that report their load, by kind, without the extra ones: they add no capacity."""
+        """The executors that report their load, by kind."""
         self.nodes = defaultdict[str, dict[str, list[Executor]]](dict)
         """The same executors, by kind and node."""
         self.last_executors: dict[str, Executor] = {}
         """The executor that got each function or chain last. It has the code."""
         self.limited_capacity: dict[Executor, None] = {}
         """Executors with capacity only for calls of `Executor.least_depth` or deeper, and reserved ones."""
-        self.restricted: dict[Executor, None] = {}
-        """Extra executors, and those that refuse some calls: see `displaced_calls.py`."""
         self.run_us: dict[str, int] = {}
         """Usual run time of each function, in microseconds."""
         # Dictionaries keep their order, so that the same events lead to the same picks.
@@ -138,8 +136,8 @@ class Availability:
         if executor.left_us >= CAPACITY_US + executor.round_trip_us:  # else its capacity stays as it is
             self._plan_ahead(executor, now + executor.round_trip_us / 1e6 if executor.was_idle else math.inf)
 
-    def on_load(self, address: Address, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
-        """Process the load in a status. `in_flight` is the number of sent runs that have not arrived yet.
+    def on_load(self, address: Address, status: internal.ThreadStatus, unfinished: int, now: float) -> None:
+        """Process the load in a status of an executor's actor. For `unfinished` see `on_runs`.
 
         The load is a complete state, so the next status makes up for a lost one.
         """
@@ -147,28 +145,38 @@ class Availability:
         if executor is None or not executor.takes_runs or not (status.running or status.serves_ours):
             return
         self.reported_at[executor.kind] = now
-        if not executor.reports and not executor.is_extra:
+        if not executor.reports:
             self.reporting[executor.kind].add(executor)
             self.nodes[executor.kind].setdefault(executor.ip, []).append(executor)
         executor.reports = True
+        executor.utilization, executor.memory_bytes = status.busy, status.memory_bytes
+        self.on_process_load(executor, status, unfinished, now)
+
+    def on_process_load(
+        self, executor: Executor, status: internal.ThreadStatus, unfinished: int, now: float
+    ) -> None:
+        """Process the part of the load that each process of an executor can change: see `merge_load`."""
         executor.reported_depth, executor.takes_any = status.least_depth, status.takes_any
         executor.least_depth = status.least_depth or int(executor in self._yielding)
-        executor.is_late, executor.utilization = status.is_late, status.busy
-        executor.foreign_runs, executor.memory_bytes = status.foreign_runs, status.memory_bytes
-        self._set_occupancy(executor, status.occupancy)
-        self.on_runs(executor, status, in_flight, now)
+        executor.is_late, executor.foreign_runs = status.is_late, status.foreign_runs
+        self.on_runs(executor, status, unfinished, now)
         self._update_capacity(executor)
 
-    def on_runs(self, executor: Executor, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
-        """Process the part of the load that changes with each run: see `on_load`."""
+    def skip_round_trip(self, executor: Executor) -> None:
+        """Do not measure the round trip of the run that an executor was sent last."""
+        executor.was_idle = False
+
+    def on_runs(self, executor: Executor, status: internal.ThreadStatus, unfinished: int, now: float) -> None:
+        """Process the part of the load that changes with each run.
+
+        `unfinished` counts the open runs of all the executor's processes, and those on their way.
+        """
         executor.last_seen = now
         for run in status.run_times[:]:
             if len(run.function) <= MAX_NAME and not (run.is_first and run.function in self.run_us):
                 self.set_run_time(run.function, run.microseconds)
-        runs, unfinished = executor.runs, status.open
-        if in_flight:
-            unfinished += min(in_flight, len(runs))
-        elif executor.was_idle:
+        runs = executor.runs
+        if executor.was_idle and unfinished == status.open:  # the run has arrived at this process
             executor.was_idle, known_us = False, executor.round_trip_us
             measured_us = int((now - executor.sent_at) * 1e6) - status.last_run_age_us
             most_us = known_us * 9 // 8 + 1 if known_us else MAX_ROUND_TRIP_US
@@ -237,21 +245,6 @@ class Availability:
         executor.least_depth = executor.reported_depth or 1
         self._update_capacity(executor)
 
-    def close(self, executor: Executor, below_depth: int) -> None:
-        """Send an executor no calls whose nesting depth is below `below_depth`."""
-        executor.closed_below = below_depth
-        self._update_capacity(executor)
-
-    def _set_occupancy(self, executor: Executor, occupancy: int) -> None:
-        if occupancy != executor.occupancy:
-            executor.occupancy = occupancy
-            executor.closed_below = 0
-            executor.refused.clear()
-        if executor.reports and (occupancy or executor.is_extra):
-            self.restricted[executor] = None
-        else:
-            self.restricted.pop(executor, None)
-
     def _update_capacity(self, executor: Executor) -> None:
         executor.can_run = can_run = (
             executor.reports
@@ -260,8 +253,6 @@ class Availability:
             and not executor.is_late
             and (executor.left_us < CAPACITY_US or executor.is_ahead or self.capacity_us(executor) > 0)
         )
-        if executor.closed_below or (executor.is_extra and not executor.least_depth):
-            can_run = False  # it is in no pool, because only `DisplacedCalls` chooses it
         has_capacity = can_run and not executor.least_depth and not executor.is_reserved
         if has_capacity != executor.has_capacity:
             executor.has_capacity = has_capacity
@@ -286,7 +277,6 @@ class Availability:
         executor.takes_any, executor.foreign_runs = False, 0
         executor.reported_depth = 0
         executor.runs.clear()
-        self._set_occupancy(executor, 0)
         self._update_capacity(executor)
 
     # --- executors that report no load ---

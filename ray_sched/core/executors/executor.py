@@ -16,14 +16,14 @@ from ray_sched.wire.kinds import CPU, GPU
 Address = tuple[str, int]
 """IP address and thread number of an executor."""
 SharingKey = tuple[str, bool, bool, int]
-"""A call's name, `is_dag`, whether there is a time limit, and the depth: see `displaced_calls.py`."""
+"""A call's name, `is_dag`, whether there is a time limit, and the depth: see `program_processes.py`."""
 
 MAX_FUNCTIONS = 10_000
 """The most functions that a scheduler tracks for one executor."""
 MAX_NAME = 1024
 """The longest name of a function, in characters, for which a scheduler keeps statistics."""
 NO_CALLS = 2**31
-"""The `least_depth` of an executor whose process ends after its present calls."""
+"""The `least_depth` of a process that ends after its present calls."""
 
 
 class Pin(NamedTuple):
@@ -47,7 +47,6 @@ class Status(NamedTuple):
     """A random number for each process of the executor; 0 for the first one, and for Cloudburst executors."""
     takes_runs: bool = False
     """True if the executor speaks the native protocol for calls, and not only the Cloudburst one."""
-    is_extra: bool = False
     labels: tuple[tuple[str, str], ...] = ()
     """The names and values of the Ray node's labels."""
 
@@ -165,15 +164,6 @@ class Executor:
 
     Then any call may go there if no other executor has capacity.
     """
-
-    # See `displaced_calls.py`.
-    is_extra: bool = False
-    occupancy: int = 0
-    """Changes when the executor withdraws its refusals of calls: see `ThreadStatus.occupancy`."""
-    refused: set[SharingKey] = field(default_factory=set)
-    """The calls that the executor has refused during this `occupancy`."""
-    closed_below: int = 0
-    """The executor gets no calls below this depth, so that its process becomes free for another call."""
 
     def __post_init__(self) -> None:
         self.address = (self.ip, self.tid)

@@ -142,7 +142,6 @@ class ExecutorTable(Availability):
         executor.awaiting_status = False
         executor.last_seen = now
         executor.reported = True
-        executor.is_extra = status.is_extra
         if executor.labels != (labels := dict(status.labels)):
             executor.labels = labels
             changed = True
@@ -485,7 +484,7 @@ class ExecutorTable(Availability):
                 e.last_seen,
             )
             for e in self.executors.values()
-            if e.reported and not e.is_extra
+            if e.reported
         ]
 
     def restore(self, statuses: Iterable[tuple[Status, float]]) -> None:

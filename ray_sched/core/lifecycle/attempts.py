@@ -195,11 +195,13 @@ class Attempts:
 
     # --- the call has not started, so no attempt counts ---
 
-    def give_back(self, call: Call, now: float) -> None:
+    def give_back(self, call: Call, now: float, *, delay_s: float = 0.0) -> None:
         """Queue a call again that its executor has not started."""
         self._table.transition([call], RETURN, now, IN_QUEUE)
         if self.is_unwanted(call):
             self._end_as_cancelled(call, now)
+        elif delay_s:
+            self._delays.delay(call, now + delay_s, now, "a free process of its program")
         else:
             self._notices.append(ToPlace(call, first=True))
 

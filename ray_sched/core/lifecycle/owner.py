@@ -17,6 +17,7 @@ from ray_sched.config import Config
 from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call, CallerId, Header
 from ray_sched.core.calls.notices import StepEnded, ToAdmit, ToDelay, ToPlace, Unsendable
+from ray_sched.core.calls.process_links import ProcessLink
 from ray_sched.core.calls.sessions import ExecutorSession
 from ray_sched.core.calls.states import NeedsArguments, Queued
 from ray_sched.core.executors.executor import Address, Executor
@@ -250,11 +251,17 @@ class CallOwner(CallData):
             self.blobs.on_listed(address[0], status.blobs, status.kept, now)
             self._pass_on(now)
 
+    def on_process_status(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
+        """Process a status of a program's process on a native executor."""
+        self._reports.on_process_status(session, status, now)
+        self._pass_on(now, may_send=True)
+
     def on_runs(
-        self, session: ExecutorSession, executor: Executor, status: internal.ThreadStatus, now: float
-    ) -> None:
+        self, session: ExecutorSession, link: ProcessLink, executor: Executor, status: internal.ThreadStatus,
+        now: float,
+    ) -> None:  # fmt: skip
         """Process a status whose state is known, and so has news only about runs."""
-        self._reports.on_runs(session, executor, status, now)
+        self._reports.on_runs(session, link, executor, status, now)
         self._pass_on(now, may_send=True)
 
     def continue_dag(self, continuation: cb.Continuation, now: float) -> None:

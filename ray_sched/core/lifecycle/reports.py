@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result
+from ray_sched.core.calls.process_links import ProcessLink, merge_load
 from ray_sched.core.calls.sessions import ENDED, ExecutorSession
 from ray_sched.core.calls.states import STREAM, Ended
 from ray_sched.core.executors.executor import Address, Executor
@@ -18,6 +19,7 @@ from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.other_python import OtherPythonJobs
 from ray_sched.core.runs.retry_rule import outcome_after, requested_backoff_s
 from ray_sched.core.scheduling.dispatcher import Dispatcher
+from ray_sched.core.scheduling.program_processes import RETRY_S
 from ray_sched.errors import BadMessageError, TimeLimitError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
@@ -41,6 +43,7 @@ class RunReports:
         self._splitter = dispatcher.splitter
         self._preferences = dispatcher.preferences
         self._health = dispatcher.health
+        self._processes = dispatcher.processes
         self._known = dispatcher.functions.known
         self._meter = dispatcher.steps.meter
         self._leave_to_cloudburst = dispatcher.selector.leave_to_cloudburst
@@ -53,40 +56,59 @@ class RunReports:
     def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
         """Process a status of a native executor, with the reports in it."""
         session, replaced, ignored = self._sessions.on_status(address, status, now)
-        self._executors.on_load(address, status, max(0, session.sent - status.last_run), now)
+        merge_load(session.links.values(), status)
+        self._executors.on_load(address, status, session.unfinished, now)
         if replaced is not None:
             self._on_gone(replaced, ENDED, now)
         if ignored:
             self._on_lost(ignored, ENDED, now)
-        if status.is_extra:
-            self._stats.on_extra(address)
-        self._follow_process(session, status, now)
-        self._take_reports(session, status, now)
+        if status.origin != session.origin or status.is_departing != session.is_departing:
+            session.origin, session.is_departing = status.origin, status.is_departing
+            self._blobs.on_executor(session, not session.is_departing, now)
+        if status.is_ending:
+            self._executors.died(session.address)
+        self._follow_stops(session, session.own, status, now)
+        self._take_reports(session, session.own, status, now)
+
+    def on_process_status(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
+        """Process a status of a program's process."""
+        link = self._sessions.on_process_status(session, status, now)
+        executor = self._executors.executors.get(session.address)
+        if executor is not None and executor.reports:
+            merge_load(session.links.values(), status)
+            self._executors.on_process_load(executor, status, session.unfinished, now)
+        self._follow_stops(session, link, status, now)
+        self._take_reports(session, link, status, now)
+        if status.has_exited:
+            session.remove_if_unused(link)
 
     def on_runs(
-        self, session: ExecutorSession, executor: Executor, status: internal.ThreadStatus, now: float
-    ) -> None:
+        self, session: ExecutorSession, link: ProcessLink, executor: Executor, status: internal.ThreadStatus,
+        now: float,
+    ) -> None:  # fmt: skip
         """Process a status that reports only on runs, and changes nothing else about the executor."""
-        session.on_status(status, now)
-        self._executors.on_runs(executor, status, session.sent - status.last_run, now)
-        self._take_reports(session, status, now)
+        session.on_status(link, status, now)
+        self._executors.on_runs(executor, status, session.unfinished, now)
+        self._take_reports(session, link, status, now)
 
-    def _take_reports(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
+    def _take_reports(
+        self, session: ExecutorSession, link: ProcessLink, status: internal.ThreadStatus, now: float
+    ) -> None:
         if status.cache_events:  # first, because a fetch explains a slow run
             self._executors.cached_keys.on_events(session.address[0], status.cache_events, now)
         for report in status.reports[:]:
-            if session.reports.take(report.number, status.oldest_report):
+            if link.reports.take(report.number, status.oldest_report):
                 if report.progress:
                     self._take_progress(session, report, now)
                 if report.notes:
                     self._take_notes(session, report, now)
                 self._on_answers(session, report, now)
                 if report.outcomes or report.missed:
-                    self._on_outcomes(session, report, now)
+                    self._on_outcomes(session, link, report, now)
         if self._meter.executors:
             self._meter.on_status(self._executors.executors.get(session.address), now)
-        if status.wants_receipt or session.reports.received < session.reports.seen:
-            self._sessions.send_heartbeat(session)
+        if status.wants_receipt or link.reports.received < link.reports.seen:
+            self._sessions.send_heartbeat(session, link)
 
     def tick(self, now: float) -> None:
         """End the calls of executors that are gone, and resume the jobs that have got new code."""
@@ -95,16 +117,18 @@ class RunReports:
             self._executors.died(session.address)
             self._on_gone(session, reason, now)
 
-    def _follow_process(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
-        """Note whether an executor's process is new, is leaving, or is ending in order to stop a function."""
-        if status.origin != session.origin or status.is_departing != session.is_departing:
-            session.origin, session.is_departing = status.origin, status.is_departing
-            self._blobs.on_executor(session, not session.is_departing, now)
+    def _follow_stops(
+        self, session: ExecutorSession, link: ProcessLink, status: internal.ThreadStatus, now: float
+    ) -> None:
+        """Note the functions that a process has stopped, but that may still execute."""
         if status.is_ending:
-            self._executors.died(session.address)
-            self._set_lingering(session, {*session.lingering, *session.calls}, now)
-        elif session.lingering or status.stopping_runs:
-            self._set_lingering(session, {*status.stopping_runs}, now)
+            link.lingering.update(session.runs_of(link))
+        else:
+            link.lingering = {*status.stopping_runs}
+        if session.lingering or link.lingering:
+            self._set_lingering(
+                session, {run for each in session.links.values() for run in each.lingering}, now
+            )
 
     def _set_lingering(self, session: ExecutorSession, runs: set[int], now: float) -> None:
         """Set the runs whose functions still execute after their outcome. They keep their locks and slots."""
@@ -141,25 +165,30 @@ class RunReports:
             if (call := self._splitter.of_run(session, note.run, now)) is not None:
                 self._stats.on_note(call, note)
 
-    def _on_outcomes(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
-        returned = []
+    def _on_outcomes(
+        self, session: ExecutorSession, link: ProcessLink, report: pb.Report, now: float
+    ) -> None:
+        returned, delayed = [], set[Call]()
         for outcome in report.outcomes:
             if (call := self._splitter.of_run(session, outcome.run, now)) is None:
                 continue
             del session.calls[outcome.run]
             if outcome.kind == pb.Outcome.RETURNED:
                 returned.append(call)
-                self._note_refusal(session.address, call, outcome.occupancy)
+                if outcome.is_refused and not self._processes.on_refused(session, link, call, now):
+                    delayed.add(call)
             else:
                 self._note_health(call, session.address, outcome, now)
                 self._on_outcome(call, outcome, now)
-        if report.missed:
-            returned += self._take_missed(session, report, now)
+        if report.lost_until:
+            self._on_lost(self._take_runs(session, link, 0, report.lost_until, now), ENDED, now)
+        for first, last in zip(report.missed[::2], report.missed[1::2], strict=False):
+            returned += self._take_runs(session, link, first, last, now)
         if returned and (executor := self._executors.executors.get(session.address)):
             oldest = next(iter(session.calls.values()), None)
             self._meter.on_returned(executor, sum([call.count for call in returned]), oldest)
         for call in reversed(returned):  # each goes to the front of its queue
-            self._attempts.give_back(call, now)
+            self._attempts.give_back(call, now, delay_s=RETRY_S if call in delayed else 0.0)
 
     def _note_health(self, call: Call, address: Address, outcome: pb.Outcome, now: float) -> None:
         if outcome.kind in (pb.Outcome.DONE, pb.Outcome.INVALID):
@@ -175,11 +204,6 @@ class RunReports:
         following = self._sessions.by_address[address].calls.get(call.run + 1)
         takes_batches = call.header.target.is_batching or self._known.settings_of(call.header.name).batch_size
         return bool(takes_batches) and following is not None and following.state is call.state
-
-    def _note_refusal(self, address: Address, call: Call, occupancy: int) -> None:
-        executor = self._executors.executors.get(address)
-        if executor is not None and executor.occupancy == occupancy != 0:  # otherwise it is outdated
-            executor.refused.add(call.header.sharing_key)
 
     def _on_answers(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         """End the runs that have succeeded with nothing but an answer. Most runs do."""
@@ -202,14 +226,13 @@ class RunReports:
             self._health.on_done(calls, session.address, now)
             self._attempts.succeed(calls, results, now)
 
-    def _take_missed(self, session: ExecutorSession, report: pb.Report, now: float) -> list[Call]:
-        """Remove from a session the calls whose runs never started, and return them."""
-        missed = []
-        for first, last in zip(report.missed[::2], report.missed[1::2], strict=False):
-            self._splitter.cut_before(session, first, now)
-            self._splitter.cut_before(session, last + 1, now)
-            missed += [session.calls.pop(run) for run in sorted(session.calls) if first <= run <= last]
-        return missed
+    def _take_runs(
+        self, session: ExecutorSession, link: ProcessLink, first: int, last: int, now: float
+    ) -> list[Call]:
+        """Remove from a session the calls that a process was sent with these numbers, and return them."""
+        self._splitter.cut_before(session, first, now)
+        self._splitter.cut_before(session, last + 1, now)
+        return [session.calls.pop(run) for run in sorted(session.runs_of(link)) if first <= run <= last]
 
     def _on_progress(self, call: Call, progress: cb.Progress, now: float) -> None:
         header, whole = call.header, self._dag_runs.whole(call)

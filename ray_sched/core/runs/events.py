@@ -10,11 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
+
+MOVED_PIN: Final = "moved"
+"""The `request` of a pin that has moved to the process of a newer registration, which may have had calls."""
 
 # --- events: what has happened. A `RunRequest` is one, too. ---
 

@@ -122,8 +122,6 @@ class ExecutorLoad:
         self.required_depth = 0
         """The least depth of new calls that `require_depth` has set."""
         self._required: dict[object, int] = {}
-        self.occupancy = 0
-        """Changes when the executor withdraws its refusals of calls: see `ThreadStatus.occupancy`."""
         self.is_late = False
         """True if a function takes much longer than usual."""
         self.cache = cache or CacheLog()
@@ -206,7 +204,7 @@ class ExecutorLoad:
     @property
     def state(self) -> tuple[object, ...]:
         """The values that `fill_state` reads. While they are unchanged, its last result can be reused."""
-        return self.waits[:], self.required_depth, self.is_late, self.occupancy
+        return self.waits[:], self.required_depth, self.is_late
 
     def fill_state(self, status: internal.ThreadStatus) -> None:
         """Put the part of the load into a status that rarely changes."""
@@ -214,7 +212,6 @@ class ExecutorLoad:
         if self.waits and not status.least_depth:
             status.least_depth, status.takes_any = 1, True
         status.is_late = self.is_late
-        status.occupancy = self.occupancy
 
     def take_runs(self, open_runs: int, now: float) -> bytes:
         """Return a status with the number of runs, new run times and cache events. Plan the next report."""

@@ -65,6 +65,8 @@ class IngressSession:
         self.results: dict[int, bytes] = {}
         """The plain results for the next report, by run. A message takes them faster all at once."""
         self.has_news = self.has_to_repeat = False
+        self.has_unknown_past = False
+        """True if a predecessor has left no journal, until this process knows the first run of its own."""
 
     def number_above(self, saved_report: int = 0) -> None:
         """Number further reports above `saved_report`, so that they do not look like late ones."""
@@ -98,6 +100,9 @@ class Outcomes:
         """
         self.has_ended = False
         """True if the executor has stopped taking runs."""
+        self.has_successor = False
+        """True if another process gets the runs that arrive after `end_all`."""
+        self._has_joined = False
         self.only_native = False
         """While this is true, Cloudburst schedulers get no status."""
         self.keeps_blocks = keeps_blocks
@@ -106,13 +111,25 @@ class Outcomes:
         self._status = internal.ThreadStatus()
         """A reused message for serializing a session's fields. Creating a new one would take longer."""
 
-    def recover(self, records: Iterable[Record], died: pb.Outcome) -> int:
-        """Continue the sessions of the previous process. Return how many runs get the outcome `died`."""
+    def join(self, sessions: Sequence[tuple[int, bool]]) -> None:
+        """Use the sessions of the executor's actor, in a program's process: see `ProcessSpec.sessions`."""
+        self._has_joined = self.has_successor = self.only_native = True
+        for scheduler, (session, is_native) in zip(self.schedulers, sessions, strict=True):
+            scheduler.session, scheduler.is_native = session, is_native
+
+    def recover(self, records: Iterable[Record], died: pb.Outcome, *, follows_crash: bool = False) -> int:
+        """Continue the sessions of the previous process. Return how many runs get the outcome `died`.
+
+        Without a journal, an actor begins new sessions. A program's process cannot. So if it `follows_crash`,
+        it reports that any earlier run may have started.
+        """
         schedulers: dict[int, IngressSession] = {}
         outcomes: dict[tuple[int, int], pb.Outcome | None] = {}
         for kind, session, number, *rest in records:
             if kind == SESSION:
                 for scheduler in [each for each in self.schedulers if each.address == rest[0]]:
+                    if self._has_joined and scheduler.session != session:
+                        continue
                     scheduler.session, scheduler.received = session, number
                     scheduler.number_above(*rest[1:])
                     schedulers[session] = scheduler
@@ -138,8 +155,10 @@ class Outcomes:
             added = schedulers[session].next.outcomes.add()
             added.CopyFrom(died if outcome is None else outcome)
             added.run = number
-        for scheduler in schedulers.values():
+        for scheduler in self.schedulers:
+            scheduler.has_unknown_past = self._has_joined and follows_crash and not schedulers
             if scheduler.received:
+                scheduler.is_native |= self._has_joined
                 self._miss(scheduler, 0, scheduler.received)
         return sum(outcome is None for outcome in outcomes.values())
 
@@ -343,7 +362,7 @@ class Outcomes:
                 self.end(request, died if result is None else pb.Outcome(value=result))
             scheduler.open.clear()
             if scheduler.received:
-                self._miss(scheduler, 0, LAST_NUMBER)
+                self._miss(scheduler, 0, scheduler.received if self.has_successor else LAST_NUMBER)
 
     def _add(self, scheduler: IngressSession, part: pb.Report) -> None:
         scheduler.next.MergeFrom(part)
@@ -352,6 +371,8 @@ class Outcomes:
             self._save((REPORTED, scheduler.session, 0, part.SerializeToString()))
 
     def _miss(self, scheduler: IngressSession, first: int, last: int) -> None:
+        if scheduler.has_unknown_past:
+            scheduler.next.lost_until, scheduler.has_unknown_past = last, False
         scheduler.next.missed.extend((first, last))
         self.has_news = scheduler.has_news = True
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 MAX_RETURNED = 2_000
@@ -17,7 +16,7 @@ CANCELLED: Final = "was cancelled"
 
 class FinishedRun(NamedTuple):
     number: int
-    """The executor's process numbers its runs from 1. Those of the process before have lower numbers."""
+    """The executor's actor numbers its runs from 1."""
     id: str
     function: str
     """The function's name; "" if only the call is known."""
@@ -53,15 +52,14 @@ class RunLog:
         self._number += 1
         self._runs.append((self._number, id, function, dag, ended_unix_s - run_s, run_s, *failed, arguments))
 
+    def append(self, run: FinishedRun) -> None:
+        """Add a run from another log. It gets the next number."""
+        self._number += 1
+        self._runs.append(run._replace(number=self._number))
+
     def skip(self, count: int) -> None:
         """Count runs that get no entries."""
         self._number += count
-
-    def restore(self, runs: Sequence[FinishedRun]) -> None:
-        """Add the runs of the previous process. The last one was never reported, so it gets a new number."""
-        for number, run in enumerate(runs, 2 - len(runs)):
-            self._runs.append(run._replace(number=number))
-        self._number = min(1, len(runs))
 
     def after(self, number: int, most: int = MAX_RETURNED) -> list[FinishedRun]:
         """Return the runs that followed the run with this number; if there are too many, the latest ones."""

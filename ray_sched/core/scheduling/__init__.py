@@ -17,7 +17,8 @@ The filters keep the guarantees, so a policy cannot override them. `steps` conne
 | | `shortage` | when calls fail because no executor can run them |
 | order | `meter` | how much executor time calls have used |
 | | `paths` | which call of a graph is next |
-| filters | `reserve`, `displaced_calls` | the executor for short calls; calls that cannot share a process |
+| filters | `reserve` | the executor for short calls |
+| batch | `program_processes` | which process of the executor gets a call |
 | | `sizes`, `oversized` | what calls with `num_cpus` or `memory` hold; those that fit no node |
 | rank | `preferences` | what a policy knows of a call: its inputs, its affinity and its failures |
 | | `health` | the executors and nodes on which a function fails or is slow |

@@ -147,5 +147,5 @@ class Batcher:
 
 
 def _mode_of(offer: Offer, assignment: Assignment) -> StartMode:
-    is_closed = assignment.executor.least_depth or assignment.executor.refused
+    is_closed = assignment.executor.least_depth
     return StartMode.CLOSED if is_closed and offer.mode is StartMode.COMPETED else offer.mode

@@ -240,7 +240,7 @@ class Deferrals:
         if table.cloudburst:
             free = free + table.free[kind].available.items
         if len(free) < len(awaited):
-            ready = filter(awaited.__contains__, [*free, *table.limited_capacity, *table.restricted])
+            ready = filter(awaited.__contains__, [*free, *table.limited_capacity])
         found = (
             self._waiting_for(each, awaited[each])
             for each in ready
@@ -253,7 +253,7 @@ class Deferrals:
     ) -> list[tuple[DeferredQueue, Call, Executor]]:
         found = []
         for queue in queues:
-            calls = queue.heads() if executor.is_reserved or executor.refused else [queue.first()]
+            calls = queue.heads() if executor.is_reserved else [queue.first()]
             if call := next((each for each in calls if self._filters.takes(executor, queue, each)), None):
                 found.append((queue, call, executor))
         return found

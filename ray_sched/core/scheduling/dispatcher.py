@@ -27,6 +27,7 @@ from ray_sched.core.scheduling.paths import LongestPaths
 from ray_sched.core.scheduling.policies import Rng
 from ray_sched.core.scheduling.policies.guard import GuardedPolicy
 from ray_sched.core.scheduling.preferences import Preferences
+from ray_sched.core.scheduling.program_processes import ProgramProcesses
 from ray_sched.core.scheduling.queue_selector import QueueSelector
 from ray_sched.core.scheduling.rank import Assignment
 from ray_sched.core.scheduling.run_sender import RunSender
@@ -51,7 +52,10 @@ class Dispatcher:
         self._pacing = data.pacing
         self._notices = data.notices
         self._sessions = data.sessions
-        self.sender = sender = RunSender(data.table, executors, data.sessions, data.dag_runs, inputs)
+        self.processes = ProgramProcesses(config, data.sessions)
+        self.sender = sender = RunSender(
+            data.table, executors, data.sessions, data.dag_runs, inputs, self.processes
+        )
         self.health = health = ExecutorHealth(executors, data)
         self.preferences = Preferences(
             executors, inputs, data.rules, data.dag_runs, health, sender.arguments_of
@@ -61,14 +65,13 @@ class Dispatcher:
         self.waiting = steps.waiting
         self.splitter = steps.splitter
         self.functions = functions = steps.functions
-        self.displaced = steps.filters.displaced
         self.sizes = steps.filters.sizes
         self.oversized = OversizedCalls(executors, self.waiting, self.sizes)
         self._reserves = steps.filters.reserves
         self.targets = ResolvedTargets(data.plans, functions)
         cloudburst = CloudburstExecutors(executors, functions.known.traits, functions.has_settings)
         self.handover = Handover(data, executors, cloudburst, policy, rng)
-        self.shortage = Shortage(config, executors, self.waiting, functions, self.displaced, cloudburst)
+        self.shortage = Shortage(config, executors, self.waiting, functions, cloudburst)
         self.selector = QueueSelector(
             config, executors, self.waiting, self.targets, cloudburst, self.shortage, self.handover,
             data.dag_runs, data.notices,
@@ -83,11 +86,11 @@ class Dispatcher:
         self.health.tick(now)
         self._paths.tick()
         self.steps.tick(now)
+        self.processes.tick(now)
 
     def needed(self, plans: Mapping[str, Plan], now: float) -> Needed:
         """Return how many executors the waiting and running calls can use."""
-        needed = self.oversized.with_sizes(needed_by_calls(self.waiting, self._executors, plans, now))
-        return {**needed, **self.displaced.needed()}
+        return self.oversized.with_sizes(needed_by_calls(self.waiting, self._executors, plans, now))
 
     def restore(self) -> None:
         """Note what the calls hold that an earlier Ingress has sent."""
@@ -146,7 +149,7 @@ class Dispatcher:
     def _can_skip_queue(self, header: Header, queue: CallQueue) -> object:
         """Return whether a new call may go straight to a native executor, because no other call waits."""
         executors = self._executors
-        if self.waiting.count or self._inputs.of or executors.cloudburst or executors.restricted:
+        if self.waiting.count or self._inputs.of or executors.cloudburst:
             return False
         return (
             type(queue) is CallQueue
@@ -179,7 +182,7 @@ class Dispatcher:
         for heap in self._executors.ahead, self.steps.deferrals.timers:
             if heap and heap[0][0] < due_at:
                 due_at = heap[0][0]
-        return min(due_at, self.displaced.due_at) if self._executors.restricted else due_at
+        return due_at
 
     def send_waiting(self, now: float) -> bool:
         """Send waiting calls to the executors that have capacity. Return whether there may be more."""
@@ -187,8 +190,6 @@ class Dispatcher:
             self._follow_releases(now)
         if self._executors.ahead:
             self._executors.look_ahead(now, self._has_next_call)
-        if self._executors.restricted and now >= self.displaced.due_at:
-            self.displaced.review(now)
         if self.steps.deferrals.timers:
             self.steps.deferrals.wake(now)
         decisions = 0

@@ -1,9 +1,7 @@
 """Step 2: which executors may run a call?
 
-A *candidate* has the call's kind, and the function's pin if the call needs one. It has not refused the call
-(`core/scheduling/displaced_calls.py`), and is not reserved for shorter calls (`core/scheduling/reserve.py`).
-
-Its node is large enough for the call's size.
+A *candidate* has the call's kind, and the function's pin if the call needs one. It is not reserved for
+shorter calls (`core/scheduling/reserve.py`), and its node is large enough for the call's size.
 
 A candidate is *free* if it has capacity (`core/executors/availability.py`), and the call fits beside those
 that have a size (`core/scheduling/sizes.py`). Some count as free only if no
@@ -14,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.call_data import CallData
@@ -24,14 +21,12 @@ from ray_sched.core.executors.availability import LONG_US
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_pool import ExecutorPool, by_node
 from ray_sched.core.executors.executor_table import ExecutorTable
-from ray_sched.core.scheduling.displaced_calls import DisplacedCalls, refuses
 from ray_sched.core.scheduling.function_queues import FunctionQueues
 from ray_sched.core.scheduling.reserve import Reserves
 from ray_sched.core.scheduling.sizes import Sizes
 
 Free = ExecutorPool | Sequence[Executor]
 """Free candidates. They are usually a whole pool of the table, which is not copied."""
-_NONE: Final = ()
 
 
 class Filters:
@@ -47,7 +42,6 @@ class Filters:
         mean_s = data.stats.mean_s
         self.sizes = Sizes(executors, sessions, lambda call: mean_s(call.header.name) or self._short_s(call))
         self.reserves = Reserves(executors)
-        self.displaced = DisplacedCalls(config, waiting, executors, sessions, self._may_use_reserved)
         self._uses_overloaded = config.policy.overload != "refuse"
         self._table = executors
         self._waiting = waiting
@@ -57,7 +51,7 @@ class Filters:
     def has_capacity(self, kind: str) -> object:
         """Return False if certainly no executor of a kind can take a call."""
         table = self._table
-        is_special = table.limited_capacity or table.restricted or table.cloudburst
+        is_special = table.limited_capacity or table.cloudburst
         return table.with_capacity[kind].available.items or is_special
 
     def first(self, queue: CallQueue, now: float) -> tuple[Call, Free] | None:
@@ -66,12 +60,7 @@ class Filters:
             return call, free
         # A later call can pass only to an executor that takes some calls and not others.
         is_nested = queue.deepest > 0 and self._table.limited_capacity
-        if (
-            is_nested
-            or self.sizes.is_active
-            or self._table.restricted
-            or self.reserves[queue.kind].has_capacity
-        ):
+        if is_nested or self.sizes.is_active or self.reserves[queue.kind].has_capacity:
             for call in queue.heads():
                 if free := self.free(queue, call, now):
                     return call, free
@@ -95,11 +84,7 @@ class Filters:
             return [*table.free[kind].available]
         if queue.is_pinned:
             return _least_blocked([each for each in self._holders(queue) if self.takes(each, queue, call)])
-        free: Free = _NONE
-        if not (table.restricted and self.displaced.is_displaced(call)):
-            free = self._ordinary(queue, call, now)
-        if table.restricted and not free:
-            free = self.displaced.executors_for(call, kind)
+        free = self._ordinary(queue, call, now)
         if self._functions.lacks_full_batch(queue):
             return [each for each in free if not each.batch_runs]
         return free
@@ -138,8 +123,6 @@ class Filters:
             return False
         if executor.batch_runs and self._functions.lacks_full_batch(queue):
             return False
-        if table.restricted and not queue.is_pinned and self.displaced.is_displaced(call):
-            return executor in self.displaced.executors_for(call, queue.kind)
         is_deep_enough = executor.takes_any or call.header.depth >= executor.least_depth
         return executor.has_capacity or (executor in table.limited_capacity and is_deep_enough)
 
@@ -154,9 +137,7 @@ class Filters:
             return False
         if queue.is_pinned:
             return call.header.name in executor.functions
-        if executor.is_reserved and not self._may_use_reserved(call, queue.kind):
-            return False
-        return not refuses(executor, call)
+        return not executor.is_reserved or self._may_use_reserved(call, queue.kind)
 
     def candidates(self, queue: CallQueue, call: Call, free: Free) -> Mapping[str, Collection[Executor]]:
         """Return the free and the busy candidates for a call, by node."""
@@ -169,16 +150,14 @@ class Filters:
         nodes = table.nodes[kind]
         if not nodes and isinstance(free, ExecutorPool):
             return cloudburst.by_ip
-        special: Iterable[Executor] = filter(
-            None, [self.reserves[kind].executor, *table.restricted, *table.limited_capacity]
-        )
+        special: Iterable[Executor] = filter(None, [self.reserves[kind].executor, *table.limited_capacity])
         if call.header.size is not None:
             special = iter(table.reporting[kind])
         excluded = [each for each in special if each.kind == kind and not self.allows(each, queue, call)]
         added = []
         if free is not table.with_capacity[kind]:
             others = cloudburst if free is table.free[kind] else free
-            added = [each for each in others if each.is_extra or not each.reports]
+            added = [each for each in others if not each.reports]
         return _changed(nodes, excluded, added) if excluded or added else nodes
 
     def caller_for(self, queue: CallQueue, call: Call) -> Executor | None:

@@ -72,7 +72,7 @@ class OversizedCalls:
 
     def _note_nodes(self, now: float) -> None:
         table = self._table
-        executors = [each for each in table.executors.values() if each.takes_runs and not each.is_extra]
+        executors = [each for each in table.executors.values() if each.takes_runs]
         counts = Counter((each.kind, each.ip) for each in executors)
         memory = {each.ip: each.memory_bytes for each in executors if each.memory_bytes}
         self._largest = {key: each for key, each in self._largest.items() if now - each[1] < NO_EXECUTOR_S}

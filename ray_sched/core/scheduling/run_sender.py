@@ -19,6 +19,7 @@ from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.executors.availability import LONG_US
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
+from ray_sched.core.scheduling.program_processes import ProgramProcesses
 from ray_sched.core.scheduling.targets import ResolvedTarget
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.wire import blocks
@@ -42,6 +43,7 @@ class RunSender:
         sessions: Sessions,
         dag_runs: DagRuns,
         inputs: Inputs,
+        processes: ProgramProcesses,
     ) -> None:
         self.sent = 0
         """How many calls were sent."""
@@ -50,6 +52,7 @@ class RunSender:
         self._sessions = sessions
         self._dag_runs = dag_runs
         self._inputs = inputs
+        self._processes = processes
 
     def send(
         self,
@@ -74,8 +77,10 @@ class RunSender:
         constant = _constant_part(
             None if is_batch else header, resolved.functions, resolved.codes, resolved.is_pinned
         )
-        numbers = self._sessions.send(session, calls, constant, message)
-        sent = Sent(executor.address, session.id, (executors.with_capacity[executor.kind].sizes,), rule)
+        link = self._processes.link_for(session, resolved, calls[0]) if session.has_processes else session.own
+        numbers = self._sessions.send(session, link, calls, constant, message)
+        candidates = (executors.with_capacity[executor.kind].sizes,)
+        sent = Sent(executor.address, session.id, candidates, link.key, rule)
         self._table.transition(calls, SEND, now, sent, runs=numbers)
         count = session.sent + 1 - numbers[0]  # each item of a block has a number
         self.sent += count
@@ -86,6 +91,8 @@ class RunSender:
         ):
             run_us = LONG_US
         executors.add_runs(executor, run_us, count, now, is_batch)
+        if not link.pid:  # the start of the process is no part of a round trip
+            executors.skip_round_trip(executor)
         executor.client = calls[0].turn
         executors.set_last_executor(header.name, executor)
 

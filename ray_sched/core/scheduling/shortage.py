@@ -14,17 +14,12 @@ from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue, WaitingCalls
 from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
 from ray_sched.core.executors.executor_table import NO_EXECUTOR_S, ExecutorTable
-from ray_sched.core.scheduling.displaced_calls import DisplacedCalls
 from ray_sched.core.scheduling.function_queues import FunctionQueues
 from ray_sched.errors import NoResourcesError, RaySchedError
 from ray_sched.wire import kinds
 
 NO_PIN: Final = (
     "it is stateful, and is not pinned on any native executor; free an executor, or create its DAG again"
-)
-NO_EXTRA: Final = (
-    "cannot share a process with the calls that wait for it, and no extra process has started within "
-    "executor.load_timeout_s: see the group's log, or add executors"
 )
 
 
@@ -35,14 +30,12 @@ class Shortage:
         executors: ExecutorTable,
         waiting: WaitingCalls,
         functions: FunctionQueues,
-        displaced: DisplacedCalls,
         cloudburst: CloudburstExecutors,
     ) -> None:
         self._refuses_when_overloaded = config.policy.overload == "refuse"
         self._executors = executors
         self._waiting = waiting
         self._functions = functions
-        self._displaced = displaced
         self._cloudburst = cloudburst
         self._since: dict[CallQueue, float] = {}
         """The queues that no known executor can serve, each with the time at which that began."""
@@ -67,9 +60,6 @@ class Shortage:
 
     def take_expired(self, now: float) -> Iterator[tuple[Call, RaySchedError]]:
         """Take the calls that have waited too long for an executor. Call this at each heartbeat."""
-        for call in dict.fromkeys(self._displaced.unservable_calls(now)):
-            self._waiting.remove(call)
-            yield call, NoResourcesError(f"{call.header.name!r} {NO_EXTRA}")
         queues = dict.fromkeys(self._waiting.queues)
         self._since = {queue: since for queue, since in self._since.items() if queue in queues}
         for queue in queues:

@@ -193,9 +193,9 @@ class Sizes:
         return _Use(1, waiter=executor, has_only_streams=has_only_streams)
 
     def _need_of(self, call: Call, executor: Executor) -> tuple[int, int]:
-        """Return the executors and the memory that a call would hold. An extra executor adds no capacity."""
+        """Return the executors and the memory that a call would hold."""
         if (size := call.header.size) is None:
-            return int(not executor.is_extra), 0
+            return 1, 0
         return self._table.width_of(size.cpus, executor.kind), size.memory
 
     def is_concerned(self, ip: str) -> bool:

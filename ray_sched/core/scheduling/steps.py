@@ -98,7 +98,6 @@ class Steps:
             reserve.age(now)
         for kind in {queue.kind: None for queue in self.waiting.unplaced}:
             self.filters.reserves[kind].should_move = True  # the policy may insist on the reserved executor
-        self.filters.displaced.review(now)
         self.deferrals.tick(now)
         for lane in self.waiting.lanes.values():
             lane.any.shares.forget_idle()

@@ -18,7 +18,7 @@ from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, End
 from ray_sched.core.calls.table import TransitionLog
 from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.executors.executor import MAX_NAME, Address
+from ray_sched.core.executors.executor import MAX_NAME
 from ray_sched.core.slices import SLICE
 from ray_sched.core.stats.arrivals import Arrivals
 from ray_sched.core.stats.tallies import Logged, Tallies, count_in
@@ -69,10 +69,6 @@ class CallStats:
         self.update()
         self._timeline.flush()
         return self._timeline
-
-    def on_extra(self, executor: Address) -> None:
-        """Note that an executor is an extra process."""
-        self._timeline.extras[executor] = None
 
     def update_if_long(self) -> None:
         """Keep the log short, so that no `update` stalls the Ingress."""

@@ -74,6 +74,11 @@ class Ring:
         found = [entry for entry in entries if name in entry.names or name == entry.request]
         return [(entry.at, entry.text()) for entry in found[-MAX_FOUND:]]
 
+    def as_texts(self) -> list[tuple[Any, ...]]:
+        """Return the fields of all entries for another process's `add`, with finished texts."""
+        entries = [Entry(*entry) for entry in self._entries.copy()]
+        return [(entry.at, entry.names, "{}", (entry.text(),), entry.request) for entry in entries]
+
     def since(self) -> float | None:
         """Return the time of the oldest entry if older ones were dropped, else None."""
         entries = self._entries

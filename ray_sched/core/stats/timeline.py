@@ -18,7 +18,6 @@ from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.states import MARKS, RETURN, SEND, Ended, Sent, Transition
 from ray_sched.core.catalog.plans import Plans
@@ -32,7 +31,6 @@ from ray_sched.wire.calls_pb2 import Outcome, RunNote
 MAX_ATTEMPTS: Final = 100_000
 MAX_BYTES: Final = 32_000_000
 """Attempts with very long names or very many inputs reach this limit first."""
-MAX_EXTRAS: Final = 1000
 PAGE_BYTES: Final = 1_000_000
 """One read returns about this much, so that no reader holds the GIL for long."""
 
@@ -63,8 +61,6 @@ class Timeline:
         """What executors have said about the attempts of the next chunk, by their calls' last transitions."""
         self.is_due = False
         """True if the next chunk should be made now."""
-        self.extras: Final = BoundedDict[Address, None](MAX_EXTRAS)
-        """The latest extra processes, whether or not they still exist."""
         self.first_read_at = 0.0
         """Tells this record from that of an earlier Ingress."""
         self._ended: list[Logged] = []

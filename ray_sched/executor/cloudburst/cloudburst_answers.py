@@ -62,6 +62,8 @@ class CloudburstAnswers:
         self._journal = unfinished
         self._history = base.history
         self._place = base.place
+        self._is_of_program = bool(base.key)
+        """If so, the next function may belong to another process of this executor."""
         self._arrive = base.events.add
         self._write_timeout_s = config.kvs.timeout_s * (config.constants.kvs_retries + 1)
         self._writes: set[Future[Any]] = set()
@@ -136,7 +138,9 @@ class CloudburstAnswers:
         addresses = [*map(self._address, request.sinks)]  # all, before any is sent
         for sink, address in zip(request.sinks, addresses, strict=True):
             trigger.target_function = sink.function
-            if sink.place == self._place:
+            if sink.place == self._place and (
+                not self._is_of_program or sink.function in self._reports.functions
+            ):
                 self._arrive(TriggerArrived(cb.DagTrigger.FromString(trigger.SerializeToString())))
             else:
                 self._outbox.send(address, trigger.SerializeToString())

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import copy
 import gc
-import math
 import sys
 import time
 from collections import OrderedDict
@@ -42,7 +41,8 @@ from ray_sched.errors import (
 from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.module_variables import SentVariables
-from ray_sched.executor.code.program_modules import CannotShareError, LoadedProgram, LoadedPrograms, Obstacle
+from ray_sched.executor.code.program_modules import CannotShareError, LoadedProgram, LoadedPrograms
+from ray_sched.executor.process.process_settings import use_log_levels
 from ray_sched.executor.run.invocation import is_plain, served_of
 from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
 from ray_sched.kvs.lattices import Lattice
@@ -67,8 +67,6 @@ COLLECTED_BYTES: Final = 1 << 21
 """Removing a function whose pickle has this size is worth a garbage collection."""
 COLLECTING_SHARE: Final = 0.02
 """A smaller version may have loaded much. Collecting such versions takes at most this share of the time."""
-IDLE_RUN_S: Final = 10.0
-"""When a program runs again, the functions of earlier runs are removed if they were idle for this time."""
 LAST_CODE: Final = 2**64
 """A time of registration that is later than that of any call."""
 UNCHECKED: Final = -1
@@ -175,8 +173,6 @@ class Functions:
         self._others: OrderedDict[str, LoadedFunction] = OrderedDict()
         self._removed = BoundedDict[str, None](MAX_UNPINNED)
         """The latest functions for which there was no capacity."""
-        self._used_s: dict[str, float] = {}
-        """When a function of each run was last called, on the monotonic clock."""
         self._collect_at = 0.0
         self._key_in_release: Callable[[str], str] | None = None
         """In an executor that is dedicated to functions with `setup`: returns a function's store key."""
@@ -189,6 +185,10 @@ class Functions:
         """Return the functions that were loaded from the store."""
         pinned = [name for name, loaded in self._pinned.copy().items() if loaded.code != LAST_CODE]
         return [*pinned, *self._others.copy()]
+
+    def has_public(self) -> bool:
+        """Return whether a function is loaded that other programs can call. Any thread may call this."""
+        return not all(map(is_private, self.names()))
 
     def needs(self) -> dict[str, Sequence[str]]:
         """Return the `needs` of the unnamed functions without a pin that have any."""
@@ -227,18 +227,10 @@ class Functions:
                 self._set_pinned(name, loaded)
             else:
                 self._keep(name, loaded)
-            if loaded.run not in self._used_s:
-                self._remove_earlier_runs(loaded)
         elif name in self._others:
             self._others.move_to_end(name)
         if self._programs is not None:
-            try:
-                self._programs.enter(loaded.program)
-            except CannotShareError as error:
-                can_move = loaded.call is not None and is_plain(loaded.call) and name in self._others
-                if not (can_move and self._joins(error, loaded.program, stored_value(loaded.body))):
-                    raise
-                loaded = self._others[name] = replace(self._load(name, loaded.body), code=loaded.code)
+            self._programs.enter(loaded.program)
         if (version := loaded.version) and (
             version.is_spent
             or (version.waiting_calls and version.is_mutable)
@@ -247,7 +239,6 @@ class Functions:
             loaded = self._restarted(name, loaded)
         if loaded.run and sources.given is not None and sources.given.run != loaded.run:
             sources.given = sources.given._replace(run=loaded.run)  # for the functions that this one sends
-        self._used_s[loaded.run] = time.monotonic()
         return loaded
 
     def _lacks_variables(self, program: LoadedProgram | None, variables: SentVariables) -> bool:
@@ -265,22 +256,6 @@ class Functions:
         (self._pinned if name in self._pinned else self._others)[name] = new
         self._collect([loaded.size_bytes])
         return new
-
-    def _joins(self, error: CannotShareError, program: LoadedProgram | None, value: cb.Value) -> bool:
-        """Try to let a refused program share the modules of the active one. Return whether it does.
-
-        This is for workers of one application: both have the same code, and the active one has made a call
-        since the other one started. Otherwise the refused one may be a restart, which must not see old
-        caches.
-        """
-        programs = self._programs
-        assert programs is not None
-        if error.obstacle is not Obstacle.TASKS or program is None or program is programs.current:
-            return False
-        present = [each.run for each in self._others.values() if each.program is programs.current]
-        called_s = max([self._used_s.get(each, -math.inf) for each in present], default=-math.inf)
-        has_overlapped = value.run_began and time.monotonic() - called_s < time.time() - value.run_began
-        return bool(has_overlapped or not program.tops) and programs.join(program, value, _run_of(value))
 
     def keep_for_good(self, key_of: Callable[[str], str]) -> None:
         """Read each function from the store key that `key_of` returns. No registration replaces it."""
@@ -367,33 +342,13 @@ class Functions:
         versions = {
             name: loaded.program.imports
             for name, loaded in self._others.items()
-            if loaded.program
-            and loaded.program.imports is not new.program.imports
-            and loaded.program.lineage == new.program.lineage
+            if loaded.program and loaded.program.tops and loaded.program.imports is not new.program.imports
         }
         latest = next(reversed(versions.values()), None)
         names = [name for name, imports in versions.items() if imports is not latest]
         for name in names:
             del self._others[name]
         return bool(names)
-
-    def _remove_earlier_runs(self, new: LoadedFunction) -> None:
-        """Free what earlier runs from the same folder have loaded, such as a model in a cache."""
-        if not new.run or new.program is None:
-            return
-        since_s, folder = time.monotonic() - IDLE_RUN_S, new.program.manifest.folder
-        idle = {run for run, used_s in self._used_s.items() if run and used_s <= since_s}
-        names = [
-            name
-            for name, loaded in self._others.items()
-            if loaded.run in idle and loaded.program and loaded.program.manifest.folder == folder
-        ]
-        for name in names:
-            del self._others[name]
-        runs = {loaded.run for loaded in (*self._others.values(), *self._pinned.values())}
-        self._used_s = {run: used_s for run, used_s in self._used_s.items() if run in runs}
-        if names:
-            gc.collect()  # modules and their functions refer to each other
 
     def version_of(self, name: str) -> unpickling.Version | None:
         """Return the version of the function that `get` has just returned."""
@@ -404,17 +359,17 @@ class Functions:
         """Return what a loaded function gets as its first argument."""
         return (self._pinned.get(name) or self._others[name]).library
 
-    def pin(self, name: str) -> None:
+    def pin(self, name: str, *, keeps_state: bool = False) -> None:
         """Load the current version of the function, and keep it until `unpin`.
 
         Loading is put off until the first call if the function cannot share the process with its present
         calls, or if the import may need a `setup`. A function of a Cloudburst client keeps its state if it
-        has not changed.
+        has not changed, and so does any function with `keeps_state`.
 
         Raises FunctionNotFoundError, LoadError, or an error of the key-value store.
         """
         loaded = self._pinned.get(name) or self._others.get(name)
-        if loaded is None or not loaded.is_cloudburst or not self._is_current(name, loaded):
+        if loaded is None or not (loaded.is_cloudburst or keeps_state) or not self._is_current(name, loaded):
             loaded = self._load_pinned(name)
         self._set_pinned(name, loaded)
         self._others.pop(name, None)
@@ -518,13 +473,9 @@ class Functions:
         if programs is None:
             return None
         program = programs.of(value, run)
-        try:
-            programs.enter(program)
-        except CannotShareError as error:
-            if not self._joins(error, program, value):
-                raise
-        if programs.current is not None:
-            programs.current.settings.use_log_levels(value.log_levels)
+        programs.enter(program)
+        if program is not None:
+            use_log_levels(value.log_levels)
         return programs.current
 
     def _loaded_from(self, name: str, body: bytes) -> LoadedFunction:
@@ -538,6 +489,9 @@ class Functions:
         if program is not None and self._key_in_release is not None:
             program.variables.is_fixed = True
         made, version, variables = self._object_in(value, program, is_private=is_private(name))
+        if self._programs is not None and program is not None and version is not None:
+            self._programs.initializer.run(program.surroundings.initializer)
+            self._programs.initializer.share_variables(version, program.variables)
         call = self._callable(made, library, is_cloudburst)
         return LoadedFunction(
             body,

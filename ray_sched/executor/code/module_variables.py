@@ -168,9 +168,17 @@ class ModuleVariables:
         """The values that were compared with those of the import."""
         self._warnings: list[str] = []
         """The warnings that wait for a call, through which they reach the program."""
+        self._kept: set[Place] = set()
         self._saved = WeakSet[SavedVariables]()
         self._has_caches = False
         """Whether the end of an epoch has found something in a cache."""
+
+    def keep(self, values: Mapping[Place, Any]) -> None:
+        """Give the variables of imported modules these values for good."""
+        for place, value in values.items():
+            if place not in self._kept and place.module in sys.modules:
+                _put(place, value)
+                self._kept.add(place)
 
     def save(self, *, is_of_caller: bool) -> SavedVariables:
         """Return the present state, for `resume`."""
@@ -471,6 +479,8 @@ class ModuleVariables:
         ]
 
     def _replace(self, place: Place, value: Any) -> None:
+        if place in self._kept:
+            return
         present = _get(place)
         self._imported.setdefault(place, present)
         if value is not present:

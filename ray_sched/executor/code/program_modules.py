@@ -1,7 +1,7 @@
-"""The modules, folders and package paths of the programs whose functions run in this process.
+"""The modules, folders and package paths of the program whose functions run in this process.
 
-Two programs may have a module of the same name. So `sys.modules` and `sys.path` belong to one program at a
-time, and so do settings like `os.environ`. `run/occupancy.py` says when the process may switch.
+A program that edits its modules has several versions, and calls of each may be pending. So `sys.modules` and
+`sys.path` belong to one version at a time. `run/occupancy.py` says when the process may switch.
 
 A program's modules follow the rules of a release (`release_finder.py`). Their code comes from a copy. All
 their paths name the program's own folder if this machine has it.
@@ -21,17 +21,18 @@ import zipfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
-from functools import cached_property, partial
+from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path, PurePosixPath
 from types import CodeType, ModuleType
-from typing import Any, Final
+from typing import Any
 from weakref import WeakValueDictionary
 
 from ray_sched.code import sources, variables
 from ray_sched.code.import_log import working_directory
 from ray_sched.code.sources import IMPORT_FOLDERS, MANIFEST, Manifest, Sources
 from ray_sched.code.surroundings import ProcessSurroundings
+from ray_sched.executor.code.initializer import Initializer
 from ray_sched.executor.code.module_variables import CheckChange, ModuleVariables, SavedVariables
 from ray_sched.executor.code.release_finder import ReleaseFinder
 from ray_sched.executor.process.call_settings import CallSettings
@@ -43,15 +44,12 @@ from ray_sched.wire.versions import PYTHON
 
 logger = logging.getLogger(__name__)
 
-_names_argv: Final = re.compile(rb"argv|parse_(known_)?args|absl|docopt").search
-
 
 class Obstacle(Enum):
     """What keeps a call from running in this process."""
 
     FUNCTIONS = auto()
     TASKS = auto()
-    THREADS = auto()
 
 
 class CannotShareError(BaseException):
@@ -80,8 +78,7 @@ class _Imports:
         self.left_folders: set[str] = set()
         """The folders that a module has left with `os.chdir` during its import."""
         self.variables = ModuleVariables()
-        self.settings: ProgramSettings | None = None
-        """The process settings of the program version that was active last."""
+        self.was_active = False
 
     def agrees_with(self, other: _Imports) -> bool:
         is_equal = all(self.contents.get(top, each) == each for top, each in other.contents.items())
@@ -89,19 +86,16 @@ class _Imports:
 
 
 class LoadedProgram:
-    """One version of a client program: its files, environment variables and command line.
+    """One version of a client program: its files, environment variables and command line."""
 
-    If it has modules, each execution (*run*) of the program gets a separate object.
-    """
-
-    def __init__(self, files: Sources, folder: Path) -> None:
+    def __init__(self, files: Sources, folder: Path, settings: ProgramSettings) -> None:
         """Unpack the files into `folder`. Raises OSError."""
         self.folder = folder
         """Where the files are unpacked."""
         self.files = files
         self.unpack()
         self.surroundings = ProcessSurroundings.parse(files.surroundings)
-        self.settings = ProgramSettings(self.surroundings)
+        self.settings = settings
         self.manifest = Manifest(**json.loads((folder / MANIFEST).read_text()))
         listed = folder / IMPORT_FOLDERS
         self._import_folders: dict[str, str] = json.loads(listed.read_text()) if listed.exists() else {}
@@ -109,20 +103,11 @@ class LoadedProgram:
         """One stack for all threads, so that the import that ends last restores the first folder."""
         self.tops = frozenset(self.manifest.origins)
         self.files = files._replace(has_modules=bool(self.tops))
-        has_versions = self.tops and files.run
-        self.lineage = (files.run, files.surroundings) if has_versions else object()
-        """Equal for the versions of a running program, which differ only in their files and folders."""
         self.imports = _Imports(self._contents())
         self.variables = self.imports.variables
         self.copies = self._copies_by_original()
         """The copy of each file and folder in the top-level modules that this machine has."""
         self.originals = {copy: original for original, copy in self.copies.items()}
-
-    @cached_property
-    def reads_argv(self) -> bool:
-        """Whether a module of the program may read the command line."""
-        with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
-            return any(_names_argv(archive.read(name)) for name in archive.namelist() if name.endswith(".py"))
 
     def _contents(self) -> dict[str, list[object]]:
         contents: dict[str, list[object]] = {top: [origin] for top, origin in self.manifest.origins.items()}
@@ -136,7 +121,7 @@ class LoadedProgram:
         """Use the modules that another version has imported, if there is one with the same files for them."""
         for other in others:
             imports = other.imports
-            if other.lineage == self.lineage and imports.settings and self._can_use(imports):
+            if self.tops and other.tops and imports.was_active and self._can_use(imports):
                 imports.contents.update(self.imports.contents)
                 self.imports = imports
                 self.variables = imports.variables
@@ -240,7 +225,9 @@ ProcessState = tuple[LoadedProgram | None, SavedVariables]
 
 
 class LoadedPrograms:
-    """Switches the process between programs. Only the thread that holds the executor's lock may use it.
+    """Switches the process between the versions of its program.
+
+    Only the thread that holds the executor's lock may use it.
 
     Args:
         folder: Where programs are unpacked, for all executors of this machine. It is in the runtime folder.
@@ -257,13 +244,14 @@ class LoadedPrograms:
         """Whether to log imports from the program's own folders. A release must not change unnoticed."""
         self._folder = folder
         self._fetch = fetch
-        self._known: WeakValueDictionary[tuple[str, bytes, str], LoadedProgram] = WeakValueDictionary()
+        self._known: WeakValueDictionary[tuple[str, bytes], LoadedProgram] = WeakValueDictionary()
         """The programs of the functions that are loaded."""
         self._hidden: dict[str, ModuleType] = {}
         """Modules of this process that are hidden by the current program's modules of the same names."""
         self._searched: set[str] = set()
         """The top-level modules outside of its archive that the current program has tried to import."""
         self._settings = settings
+        self.initializer = Initializer(settings.program)
         self._home = os.getcwd()
         self._path = sys.path.copy()
         self._finder = _ProgramFinder()
@@ -279,28 +267,13 @@ class LoadedPrograms:
             return None
         digest = sources.digest_in(value.program) or hashlib.sha256(value.sources).hexdigest()[:16]
         origin = digest, value.surroundings
-        program = self._known.get((*origin, run)) or self._known.get((*origin, ""))
-        if program is None or (program.files.surroundings != value.surroundings and _reads_argv(value)):
+        if (program := self._known.get(origin)) is None:
             archive = value.sources or self._fetch(value.program)
             files = Sources(digest, archive, run=run, surroundings=value.surroundings)
-            program = LoadedProgram(files, self._folder / digest)
-            self._known[(*origin, run if program.tops else "")] = program
+            program = self._known[origin] = LoadedProgram(
+                files, self._folder / digest, self._settings.program
+            )
         return program
-
-    def join(self, program: LoadedProgram, value: cb.Value, run: str) -> bool:
-        """Map `program` to the active program from now on, if both have the same files and environment.
-
-        Their command lines may differ, as in a port number, unless the code may read them.
-        """
-        own, present = program.files, self.current
-        if present is None or present.files.digest != own.digest:
-            return False
-        if present.surroundings.env != program.surroundings.env:
-            return False
-        if present.surroundings != program.surroundings and (program.reads_argv or _reads_argv(value)):
-            return False
-        self._known[own.digest, value.surroundings, run if program.tops else ""] = present
-        return True
 
     def state(self, *, is_of_caller: bool) -> ProcessState:
         """Return the current program and its variables, as `resume` takes them."""
@@ -319,13 +292,13 @@ class LoadedPrograms:
         """
         if program is not self.current:  # no system call for each call
             self.check_switch()
-            self._settings.switch_program(partial(self._switch, program))
+            self._settings.switch_version(partial(self._switch, program))
         self._settings.enter_program()
 
     def resume(self, program: LoadedProgram | None, variables: SavedVariables) -> None:
         """Return to an earlier `state`, without any check."""
         if program is not self.current:
-            self._settings.switch_program(partial(self._switch, program))
+            self._settings.switch_version(partial(self._switch, program))
         if program is not None:
             program.variables.resume(variables)
 
@@ -334,13 +307,13 @@ class LoadedPrograms:
         if self.current is not None:
             self.current.variables.add_to_latest(variables, self.check_variables)
 
-    def _switch(self, program: LoadedProgram | None) -> ProgramSettings | None:
+    def _switch(self, program: LoadedProgram | None) -> ProcessSurroundings | None:
         self._switch_modules(program)
         try:
             os.chdir(self._home if program is None else program.manifest.folder or self._home)
         except OSError:  # this machine does not have the program's folder
             os.chdir(self._home)
-        return None if program is None else program.settings
+        return None if program is None else program.surroundings
 
     def _switch_modules(self, program: LoadedProgram | None) -> None:
         if self.current is not None:
@@ -353,12 +326,10 @@ class LoadedPrograms:
         own_modules.set_has_program(program is not None)
         if program is None:
             return
-        if program.imports.settings is None:
+        if not program.imports.was_active:
             program.share_imports(reversed([*self._known.values()]))
         imports = program.imports
-        if imports.settings is not None and imports.settings is not program.settings:
-            program.settings.inherit(imports.settings)
-        imports.settings = program.settings
+        imports.was_active = True
         self._hidden = _take(imports)
         sys.modules.update(imports.modules)
         for name in imports.contents.keys() & imports.modules.keys():
@@ -423,10 +394,6 @@ class LoadedPrograms:
                 original = program.original_of(PurePosixPath(copy.relative_to(program.folder)))
                 spec.loader = _Loader(name, spec.loader.path, original, program)
         return spec
-
-
-def _reads_argv(function: cb.Value) -> bool:
-    return bool(_names_argv(function.named or function.body))
 
 
 def _is_own(top: str) -> bool:

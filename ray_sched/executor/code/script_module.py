@@ -10,7 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from types import ModuleType
-from typing import Any, Final
+from typing import Any
 
 from ray_sched.code.byte_code import uses_of
 from ray_sched.code.captured import CONSTANTS, MISSING, is_code
@@ -18,14 +18,10 @@ from ray_sched.runtime import nesting, placeholders, program_warnings
 from ray_sched.serialization import pickling, unpickling
 from ray_sched.serialization.unpickling import Version
 
-_replaced: Final[list[ModuleType]] = []
-
 
 def replace_main() -> None:
-    """Take the place of Ray's main module."""
-    _replaced.append(before := sys.modules["__main__"])
+    """Take the place of the fork server's main module."""
     main = sys.modules["__main__"] = ModuleType("__main__")
-    vars(main).update({name: getattr(before, name, None) for name in ("__file__", "__spec__")})
     vars(main)["__getattr__"] = _attribute
 
 

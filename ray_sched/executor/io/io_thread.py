@@ -17,6 +17,7 @@ from ray_sched.blobs.kept_mappings import kept_mappings
 from ray_sched.blobs.shared_files import remove_spare
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.catalog.registry import FUNCTIONS, is_named_by_content
+from ray_sched.core.executors.availability import OVERDUE_US
 from ray_sched.core.executors.cached_keys import CACHED_KEYS
 from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked, FunctionsUnused
 from ray_sched.executor.parts import LINGER_MS, Components
@@ -90,7 +91,8 @@ class IoThread:
                     parts.renew_files()
                     parts.read_memory_limit()
                     parts.reports.period(now, parts.blobs.listed())
-                    self._publish_cached_keys()
+                    if parts.actor is None:
+                        self._publish_cached_keys()
                     kept_mappings.clear()
                     parts.objects.expire(now)
                     parts.blobs.cache.expire()
@@ -98,6 +100,8 @@ class IoThread:
                 if now >= next_reload:
                     next_reload = now + constants.reload_period_s
                     self._find_changed_functions(now)
+                    if parts.front is not None:
+                        parts.front.pins.follow_registrations()
                     self._free_removed_values()
                 if now >= next_identity and (sharing := parts.reports.sharing) is not None:
                     next_identity = now + (constants.reload_period_s if sharing.store.identity else 0.0)
@@ -123,13 +127,17 @@ class IoThread:
             if now - each.began >= parts.load.late_after_s(each.function, len(each.requests))
         ]
         is_new = not parts.load.is_late and any(not each.waiting_threads for each in late)
-        is_stuck = late or parts.load.required_depth
+        # Another process of the executor is late, and has the turn.
+        lacks_turn = parts.actor is not None and now - parts.actor.turn.waits_since >= OVERDUE_US / 1e6
+        is_new = is_new or (lacks_turn and not parts.load.is_late)
+        is_stuck = late or lacks_turn or parts.load.required_depth
         # A thread that has just received a call queues it itself, and starts it if it is deep enough.
         is_receiving = self._run_thread.busy_since is None
         has_queued = is_stuck and (parts.queue.queued or (parts.events.queued and not is_receiving))
         if (is_new or has_queued) and parts.lock.acquire(blocking=False):
             try:
-                parts.load.is_late = any(not each.waiting_threads and each in running.all for each in late)
+                is_late = any(not each.waiting_threads and each in running.all for each in late)
+                parts.load.is_late = is_late or (lacks_turn and not parts.has_turn)
                 for each in blocking:
                     parts.load.withdraw(each.function)
                 if self._run_thread.return_calls() or is_new:

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import PurePath
@@ -224,11 +224,21 @@ class Prints:
             output = self.open.pop(request, None)
             if output is not None:
                 self._send(output, output.end_line())
-                id, text = request.id, "".join(f"{line}\n" for line in output.lines)
+                self.keep({request.id: "".join(f"{line}\n" for line in output.lines)})
+
+    def keep(self, texts: Mapping[str, str]) -> None:
+        """Keep what calls have printed, by their ids."""
+        with self._lock:
+            for id, text in texts.items():
                 self._kept[id] = self._kept.get(id, "") + text
                 self._kept_bytes += len(text)
-                while self._kept_bytes > KEPT_BYTES or len(self._kept) > KEPT_BYTES // 1000:
-                    self._kept_bytes -= len(self._kept.popitem(last=False)[1])
+            while self._kept_bytes > KEPT_BYTES or len(self._kept) > KEPT_BYTES // 1000:
+                self._kept_bytes -= len(self._kept.popitem(last=False)[1])
+
+    def kept(self) -> dict[str, str]:
+        """Return what the calls that have ended have printed, by their ids."""
+        with self._lock:
+            return dict(self._kept)
 
     def _send(self, output: _Output, lines: list[str], record: cb.LoggedRecord | None = None) -> None:
         if not lines:

@@ -15,8 +15,10 @@ import zmq
 from google.protobuf.message import DecodeError
 
 from ray_sched.core.calls.destination import Destination
+from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE, TRIGGER
 from ray_sched.core.runs.events import (
     DepartArrived,
+    Event,
     PinArrived,
     ScheduleArrived,
     TriggerArrived,
@@ -26,6 +28,7 @@ from ray_sched.core.runs.requests import CloudburstRequest
 from ray_sched.errors import BadMessageError
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.io.reports import Reports
+from ray_sched.executor.pool.front import Front
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
@@ -45,6 +48,7 @@ MAX_USER_MESSAGES: Final = 100_000
 """User messages that `take_messages` receives at most."""
 HANDOVER_S: Final = 1.0
 """How long to wait for another thread to stop receiving. It stops after the current message."""
+MESSAGES: Final[dict[str, Any]] = {SCHEDULE: cb.DagSchedule, TRIGGER: cb.DagTrigger, CALL: cb.FunctionCall}
 HOLDERS: Final = "another executor with this thread id on the same address, or one that is still stopping,"
 
 
@@ -55,19 +59,28 @@ class Receiver:
     also read it.
 
     `begin` adds a call of the Cloudburst protocol to the file of unfinished calls, and returns its number.
+    A program's process has no ports: the actor passes their messages on.
 
     Raises PortTakenError or ConfigError if a port cannot be bound.
     """
 
+    front: Front | None = None
+    """Gets the messages for the programs' processes, if the executor has any."""
+
     reports: Reports
     """Gets the native messages. It needs the files, which belong to the process that has bound the ports."""
 
-    def __init__(self, base: ExecutorBase, begin: Callable[[Destination], int]) -> None:
+    def __init__(
+        self, base: ExecutorBase, begin: Callable[[Destination], int], *, has_ports: bool = True
+    ) -> None:
         layout, constants = base.config.ports, base.config.constants
         max_message_bytes = 2 * base.config.scheduler.max_message_bytes
         self.bad_messages = 0
         self._max_name_bytes = constants.max_name_bytes
         self._begin = begin
+        self._inbox = base.inbox
+        self._messages: zmq.Socket[bytes] | None = None
+        """The socket of user messages."""
         self._emit = base.events.add
         self._warnings = RateLimitedWarnings(logger)
         self._receiving = threading.Lock()
@@ -103,12 +116,12 @@ class Receiver:
             layout.unpin: self._on_unpin,
             layout.pin: self._on_pin,
             layout.depart: self._on_depart,
-            layout.user_message: base.inbox.append,
+            layout.user_message: self._on_user_message,
         }
         ports = {getattr(layout, port.purpose): port for port in EXECUTOR}
         bound: dict[int, zmq.Socket[bytes]] = {}
         try:
-            for first, take in {**work, **control}.items():
+            for first, take in ({**work, **control} if has_ports else {}).items():
                 socket = bound[first] = bind_pull(
                     base.context,
                     base.ip,
@@ -122,13 +135,13 @@ class Receiver:
                 )
                 self._takers[socket] = take
                 self._readiness.add(socket)
-            self._messages = bound[layout.user_message]
-            """The socket of user messages."""
-            self._messages_changed.register(int(self._messages.getsockopt(zmq.FD)), select.EPOLLIN)
+            if has_ports:
+                self._messages = messages = bound[layout.user_message]
+                self._messages_changed.register(int(messages.getsockopt(zmq.FD)), select.EPOLLIN)
         except BaseException:
             self.close()
             raise
-        self._calls = [bound[first] for first in work]
+        self._calls = [bound[first] for first in work if has_ports]
         self._work = [socket for socket in self._takers if socket is not self._messages]
         """All sockets except that of user messages, which is always read."""
         self._order = {socket: position for position, socket in enumerate(self._takers)}
@@ -182,7 +195,7 @@ class Receiver:
 
         Does nothing in a process that a function has forked, because ZeroMQ sockets would block there.
         """
-        if os.getpid() != self._process:
+        if self._messages is None or os.getpid() != self._process:
             return
         with self._reading_messages:
             # This takes a fifth of the time of asking the socket.
@@ -262,6 +275,7 @@ class Receiver:
 
     def _receive_user_messages(self, limit: int) -> bool:
         """As `_receive_batch`. The caller holds `_reading_messages`."""
+        assert self._messages is not None
         for _ in range(limit):
             if (parts := take_message(self._messages)) is None:
                 return True
@@ -271,7 +285,8 @@ class Receiver:
     def _handle(self, socket: Any, parts: list[bytes]) -> None:
         try:
             if len(parts) == 2 and (type(socket) is LocalChannel or self._takers[socket] == self._on_call):
-                self.reports.on_message(*parts)
+                if self.front is None or not self.front.forward_native(*parts):
+                    self.reports.on_message(*parts)
             elif len(parts) == 1:
                 self._takers[socket](parts[0])
             else:
@@ -279,6 +294,27 @@ class Receiver:
         except (BadMessageError, DecodeError) as error:
             self.bad_messages += 1
             self._warnings.add("A message was dropped", error)
+
+    def take_native(self, body: bytes, message_type: bytes) -> None:
+        """Take a message of an Ingress that the actor has passed on."""
+        try:
+            self.reports.on_message(body, message_type)
+        except BadMessageError as error:
+            self.bad_messages += 1
+            self._warnings.add("A message was dropped", error)
+        self.wake()
+
+    def take_forwarded(self, port: str, message: bytes, on_taken: Callable[[], None]) -> None:
+        """Take a message of Cloudburst's protocol that the actor has checked and passed on.
+
+        `on_taken` is called when the call is in the journal, and before it can start.
+        """
+        try:
+            event = self._event_in(port, parse(MESSAGES[port], message))
+        finally:
+            on_taken()
+        self._emit(event)
+        self.wake()
 
     def finish(self) -> None:
         """Receive the last messages, so that they get an answer, and close the ports. May be called again."""
@@ -306,17 +342,37 @@ class Receiver:
     def _on_schedule(self, message: bytes) -> None:
         schedule = parse(cb.DagSchedule, message)
         self._check(message, schedule.id, schedule.output_key, schedule.target_function, schedule.dag.name)
-        self._emit(ScheduleArrived(schedule, self._begin(Destination.of_error(schedule))))
+        self._take_work(schedule.target_function, SCHEDULE, schedule, message)
 
     def _on_trigger(self, message: bytes) -> None:
         trigger = parse(cb.DagTrigger, message)
         self._check(message, trigger.id, trigger.target_function, trigger.source)
-        self._emit(TriggerArrived(trigger))
+        self._take_work(trigger.target_function, TRIGGER, trigger, message)
 
     def _on_call(self, message: bytes) -> None:
         call = parse(cb.FunctionCall, message)
         self._check(message, call.response_key, call.name)
-        self._emit(CloudburstRequest.of_call(call, self._begin(Destination.of_call(call))))
+        self._take_work(call.name, CALL, call, message)
+
+    def _take_work(self, function: str, port: str, parsed: Any, message: bytes) -> None:
+        if self.front is None:
+            self._emit(self._event_in(port, parsed))
+        else:
+            self.front.forward_cloudburst(function, port, message)
+
+    def _event_in(self, port: str, parsed: Any) -> Event:
+        """Return the event for a message of Cloudburst's protocol. A call is added to the journal."""
+        if port == TRIGGER:
+            return TriggerArrived(parsed)
+        if port == SCHEDULE:
+            return ScheduleArrived(parsed, self._begin(Destination.of_error(parsed)))
+        return CloudburstRequest.of_call(parsed, self._begin(Destination.of_call(parsed)))
+
+    def _on_user_message(self, message: bytes) -> None:
+        if self.front is None:
+            self._inbox.append(message)
+        else:
+            self.front.forward_user_message(message)
 
     def _on_pin(self, message: bytes) -> None:
         pin = parse(internal.PinFunction, message)

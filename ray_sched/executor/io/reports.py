@@ -36,7 +36,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import kinds, message_types
 from ray_sched.wire.codec import parse
-from ray_sched.wire.local_channels import LocalChannel, connect
+from ray_sched.wire.local_channels import LocalChannel, connect, process_address
+from ray_sched.wire.message_types import RUN, split_process
 from ray_sched.wire.ports import MGMT_DEPART, MGMT_STATISTICS, MGMT_STATUS, PIN_ACCEPT, STATUS, tcp
 from ray_sched.wire.sockets import Channels, new_context
 from ray_sched.wire.versions import PROTOCOL, Versions
@@ -58,6 +59,7 @@ _state_of: Final = attrgetter(
     "origin",
     "is_departing",
     "is_ending",
+    "has_exited",
     "stopping_runs",
     "_stateless",
 )
@@ -68,7 +70,7 @@ class Reports:
     """Reports to the schedulers, and to the management node if there is one. Thread-safe.
 
     `replaces_process` is True if the previous process of this executor did not end properly. `on_channel`
-    gets each new local channel, and has to read it.
+    gets each new local channel, and has to read it. `key` is that of a program's process.
     """
 
     def __init__(
@@ -78,6 +80,7 @@ class Reports:
         *,
         on_channel: Callable[[LocalChannel], None],
         replaces_process: bool,
+        key: str = "",
     ) -> None:
         config, now = base.config, time.monotonic()
         self.utilization = Utilization(now)
@@ -92,7 +95,8 @@ class Reports:
         self._stateless: dict[str, int] = {}
         self.running = True
         self.origin, self.is_departing = "", False
-        self.is_ending = self.is_extra = False
+        self.is_ending = self.has_exited = self.has_processes = False
+        self._key = key
         self.labels: dict[str, str] = {}
         self.memory_bytes = 0
         self.stopping_runs: tuple[int, ...] = ()
@@ -145,6 +149,7 @@ class Reports:
         self._on_channel = on_channel
         self._may_be_local = base.keys is None
         self._warnings = RateLimitedWarnings(logger)
+        self._run_type = message_types.for_process(message_types.RUN, key)
         self._for_mgmt = ManagementReports(base.ip, base.tid, self._type)
         self._closed = False
 
@@ -152,6 +157,13 @@ class Reports:
         """Send the schedulers what is pinned here, and the load."""
         with self._lock:
             self._send_status(0.0)
+
+    def one_shot_ended(self) -> None:
+        """Send the status that a Cloudburst scheduler expects after each one-shot call."""
+        self.status()
+
+    def recycles(self) -> None:
+        """Note that this process leaves, because it has reached a limit of its app."""
 
     def set_stateless(self, stateless: dict[str, int]) -> None:
         """Set `ThreadStatus.stateless` for the next status."""
@@ -163,11 +175,11 @@ class Reports:
         If it `has_ended` without a last status, report that, since its functions are no longer pinned.
         """
         with self._lock:
-            count = self.outcomes.recover(self._journal.records(), died)
+            count = self.outcomes.recover(self._journal.records(), died, follows_crash=has_ended)
             self._journal.snapshot = self.outcomes.snapshot
             self._journal.rewrite()
             self._connect()
-            if has_ended:
+            if has_ended and not self._key:
                 self.running = False
                 self._send_status(0.0)
                 self.running = True
@@ -178,7 +190,7 @@ class Reports:
         if not self._may_be_local or self._closed or len(self._channels) == len(self.outcomes.schedulers):
             return False
         layout, before = self._config.ports, len(self._channels)
-        own = tcp(self._ip, layout.port(layout.call, self._tid))
+        own = process_address(tcp(self._ip, layout.port(layout.call, self._tid)), self._key)
         max_bytes = 2 * self._config.scheduler.max_message_bytes
         for scheduler in self.outcomes.schedulers:
             address = scheduler.address
@@ -201,7 +213,7 @@ class Reports:
     def on_message(self, body: bytes, message_type: bytes) -> None:
         """Take in a message from an Ingress, and queue its new requests. Raises BadMessageError."""
         with self._lock:
-            if message_type == message_types.RUN:
+            if message_type == self._run_type or (message_type := split_process(message_type)[0]) == RUN:
                 run = parse(pb.Run, body)
                 self._events.extend(self.outcomes.on_run(run, time.monotonic()))
                 if self.sharing is not None and run.ids and self.sharing.on_run(run.session):
@@ -345,18 +357,21 @@ class Reports:
 
     def period(self, now: float, blobs: Sequence[str] = ()) -> None:
         """Send the utilization and the statistics of the last period, and the names of blobs."""
+        self.last_utilization = self.utilization.take(now)
         with self._lock:
-            self.last_utilization = self.utilization.take(now)
-            self._load.forget_reported()
-            if not self._journal.is_complete and not self._closed:  # the disk may have space again
-                self._journal.rewrite()
-            self._state = ()  # the Ingress should read all of this status
-            self._send_status(self.last_utilization, blobs)
+            self._repeat_state(self.last_utilization, blobs)
             if self.has_mgmt:
                 running = self.running and not self._is_stopped
                 status, statistics = self._for_mgmt.take(self.functions, self.last_utilization, running, now)
                 for port, message in ((MGMT_STATUS, status), (MGMT_STATISTICS, statistics)):
                     self._push(tcp(self._config.mgmt, port), message.SerializeToString(), self._mgmt)
+
+    def _repeat_state(self, utilization: float, blobs: Sequence[str]) -> None:
+        self._load.forget_reported()
+        if not self._journal.is_complete and not self._closed:  # the disk may have space again
+            self._journal.rewrite()
+        self._state = ()  # the Ingress should read all of this status
+        self._send_status(utilization, blobs)
 
     def answer_pin(
         self, pin: internal.PinFunction, success: bool, error: cb.CloudburstError, reason: str = ""
@@ -448,7 +463,9 @@ class Reports:
             origin=self.origin,
             is_departing=self.is_departing,
             is_ending=self.is_ending,
-            is_extra=self.is_extra,
+            has_processes=self.has_processes,
+            process_key=self._key,
+            has_exited=self.has_exited,
             labels=self.labels,
             memory_bytes=self.memory_bytes,
             stopping_runs=self.stopping_runs,

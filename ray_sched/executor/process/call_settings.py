@@ -4,7 +4,7 @@ There are four layers. Each is removed before the one below it changes, so none 
 
 | layer | content | changes |
 | --- | --- | --- |
-| the program | `process_settings.py` | when the executor runs a function of another program |
+| the program | `process_settings.py` | when the process loads its first function |
 | a call's changes | `call_changes.py` | when a call starts or continues, and no other one works |
 | the cores | thread counts and variables for `num_cpus` | when such a call starts, ends or lets others run |
 | the thread | `thread_settings.py`, and its part of the other layers | when a call enters the thread |
@@ -45,7 +45,7 @@ class SavedChanges:
 
 
 class CallSettings:
-    """Only the thread that holds the executor's lock may switch the program or the cores.
+    """Only the thread that holds the executor's lock may switch the version or the cores.
 
     Args:
         owns_process: If False, the process belongs to a program, and only the layer of the thread exists.
@@ -57,43 +57,44 @@ class CallSettings:
         self.of_waiting: SavedChanges | None = None
         """Gets the present changes when they are undone."""
         self._local_home = local_home
+        self._has_folder = False
+        """Whether the process is in the folder of a program."""
         self._of_threads: ThreadSettings | None = None
         self._libraries: ThreadLibraries | None = None
         if owns_process:
-            counts = ThreadCounts()
-            self._libraries = ThreadLibraries(counts)
-            self._program = self._without_program = ProgramSettings(ProcessSurroundings(), counts)
+            self._counts = ThreadCounts()
+            self._libraries = ThreadLibraries(self._counts)
+            self.program = ProgramSettings()
             call_changes.watch()
             call_changes.replaced.clear()
 
     # --- the process ---
 
-    def switch_program(self, switch_code: Callable[[], ProgramSettings | None]) -> None:
-        """Save the settings of the present program, and restore those that `switch_code` returns."""
-        assert self._libraries is not None
+    def switch_version(self, switch_code: Callable[[], ProcessSurroundings | None]) -> None:
+        """Let `switch_code` change the modules and the folder, and adopt the surroundings that it returns."""
         cores = self.cores
         self.use_cores(None)
         self.undo_changes()
         leftovers.retire_reused_processes()
-        self._program.save()
-        self._program = switch_code() or self._without_program
-        self._program.restore()
+        surroundings = switch_code()
+        self._has_folder = surroundings is not None
+        if surroundings is not None and self.program.adopt(surroundings) and surroundings.env:
+            self.follow_variables()
         call_changes.replaced.clear()  # the switch is not a call's change
-        self._libraries.switch(self._program.counts)
         self.use_cores(cores)
 
     def follow_variables(self) -> None:
         """Give the libraries the thread counts that the present environment asks for."""
         assert self._libraries is not None and self.cores is None
-        self._program.counts = ThreadCounts()
-        self._libraries.switch(self._program.counts)
+        self._counts = ThreadCounts()
+        self._libraries.switch(self._counts)
 
     def follow_folder(self) -> None:
         """Let the calls that have arrived find the folder that has the working directory's path now.
 
         That is a system call. For each call, it would make tiny ones look longer, and their batches smaller.
         """
-        if self._libraries is not None and self._program is not self._without_program:
+        if self._has_folder:
             call_changes.follow_folder()
 
     def begin_wait(self) -> SavedChanges:
@@ -124,13 +125,13 @@ class CallSettings:
             cores.variables = environment.swap(cores.variables or variables_for(cores.num_cpus))
         self.cores = cores
         call_changes.ignored = () if cores is None else cores.variables
-        self._libraries.switch((cores or self._program).counts)
+        self._libraries.switch(self._counts if cores is None else cores.counts)
 
     # --- threads ---
 
     def enter_program(self) -> None:
         """Give the present thread and context the settings of the program, before they run its code."""
-        self._program.restore_in_context()
+        self.program.restore_in_context()
         self.enter_thread()
 
     def enter_thread(self) -> None:

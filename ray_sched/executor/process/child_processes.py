@@ -1,9 +1,9 @@
 """Lets functions start processes as they do elsewhere: with multiprocessing, and libraries that use it.
 
-1. Ray handles SIGTERM in Python. A forked process would inherit that, and could miss the signal with which a
-   `Pool` ends it. So it gets the default: SIGTERM ends it.
-2. A forked process would keep the executor's ports and its connection to Ray. If the executor died, Ray would
-   not notice, and the next one could not start. So the forked process closes them.
+1. The executor's processes may handle SIGTERM in Python. A forked process would inherit that, and could miss
+   the signal with which a `Pool` ends it. So it gets the default: SIGTERM ends it.
+2. A forked process would keep the sockets to the actor and the Ingress, which then would not notice if its
+   parent died. So the forked process closes them.
 3. A function's program is not the `__main__` of the executor. So `pool.map(work, items)` could not pickle
    `work`. `child_scripts.py` solves that.
 4. All forked processes would draw the same numbers from `numpy.random.rand`. So each gets a seed of its own,
@@ -24,12 +24,10 @@ from ray_sched.wire.process_sockets import visit_sockets
 
 
 def prepare() -> None:
-    """Prepare this process for functions that start others. Its ports must be bound."""
+    """Prepare this process for functions that start others. Its sockets must be open."""
     sockets: set[Any] = set()
     visit_sockets(lambda each: sockets.update(_identity(each)))
     executor, forking = os.getpid(), threading.local()
-    # Otherwise each spawned process would run the program of this one, which is a part of Ray.
-    sys.modules["__main__"].__file__ = None
 
     def before() -> None:
         # A signal that arrives before the new process has its handlers must not get lost.

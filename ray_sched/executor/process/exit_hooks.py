@@ -1,11 +1,10 @@
-"""Runs the `atexit` hooks of user code when an executor leaves. Ray kills the process, so Python does not.
+"""Runs the `atexit` hooks of a program's process, within a time limit.
 
-Python can only run all hooks together, and Ray's own hook would disconnect the actor too early. So this
-module replaces `atexit.register`, and has a list of its own. See
-https://github.com/ray-project/ray/issues/50004.
+The process ends with `os._exit`, because a function or its threads may still run. So this module replaces
+`atexit.register`, and has a list of its own.
 
-An executor outside an app imports the modules of programs. The hooks that these register meanwhile are left
-out: the program runs them itself, and they may remove files that it still needs.
+Outside an app, the hooks that the program's modules register while they are imported are left out: the
+program runs them itself, and they may remove files that it still needs.
 """
 
 from __future__ import annotations
@@ -29,8 +28,6 @@ logger = logging.getLogger(__name__)
 
 LIMIT_S: Final = 5.0
 """The time for all hooks together."""
-_OF_EXECUTOR: Final = frozenset({"multiprocessing", "ray", "ray_sched", "weakref", "zmq"})
-"""The hooks of these packages would close what the executor still uses."""
 
 
 class _Hook(NamedTuple):
@@ -47,20 +44,20 @@ class ExitHooks:
 
     def install(self, *, is_app: bool) -> None:
         """Collect the hooks that are registered from now on."""
-        register_in_python = atexit.register
-        unregister_in_python = atexit.unregister
 
         def register(function: Callable[..., object], /, *args: Any, **keywords: Any) -> Any:
-            module = sys._getframe(1).f_globals.get("__name__") or "builtins"
-            is_of_program = not is_app and nesting.is_importing() and own_modules.is_own(module)
-            if is_of_program or module.partition(".")[0] in _OF_EXECUTOR:
-                return register_in_python(function, *args, **keywords)
-            self._add(function, partial(function, *args, **keywords))
+            frame = sys._getframe(1)
+            module = frame.f_globals.get("__name__") or "builtins"
+            is_import = (
+                frame.f_code.co_name == "<module>" if nesting.is_initializing() else nesting.is_importing()
+            )
+            is_of_program = not is_app and is_import and own_modules.is_own(module)
+            if not is_of_program:
+                self._add(function, partial(function, *args, **keywords))
             return function
 
         def unregister(function: Callable[..., object], /) -> None:
             self._hooks[:] = [hook for hook in self._hooks if hook.function != function]
-            unregister_in_python(function)
 
         self._add(logging.shutdown, logging.shutdown)  # it flushes the user's handlers
         self._add(spans.flush, spans.flush)  # `opentelemetry-instrument` has registered its hook before

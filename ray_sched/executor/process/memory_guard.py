@@ -2,8 +2,8 @@
 
 The executors of a user in one control group have one guard. It is a process of its own, because a function
 can block all threads of its executor. When little memory is left in a control group or on the machine, the
-guard of the largest executor there kills it, and writes the reason to its file. The executor's next process
-answers the calls with it.
+guard of the largest executor there kills that executor's largest process, and writes the reason to its file.
+The next process answers the calls with it.
 
 `keep` runs this file as a script, without the package, so that the process takes 10 MB only.
 """
@@ -17,14 +17,16 @@ import subprocess
 import sys
 import time
 import zlib
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
 SUFFIX = ".memory"
-"""The suffix of each executor's file.
+"""The suffix of each process's file.
 
-The file has the process's id and start time, and then why it ended: see `previous_process.py`.
+The file has the process's id, its start time and its executor. Then follows why it has ended: see
+`previous_process.py`.
 """
 LONGEST_POLL_S, SHORTEST_POLL_S = 0.25, 0.01
 FASTEST_GROWTH = 10 * 2**30
@@ -66,13 +68,13 @@ class MemoryLimit(NamedTuple):
     is_first_version: bool
 
 
-def register(path: os.PathLike[str]) -> str:
+def register(path: os.PathLike[str], executor: str = "") -> str:
     """Put this process under guard. Returns what the file says about the end of the previous process."""
     reason = ""
     with suppress(OSError), open(path) as file:
         reason = file.read().partition("\n")[2]
     with open(path, "w") as file:
-        file.write(f"{os.getpid()} {_start_of(os.getpid())}\n")
+        file.write(f"{os.getpid()} {_start_of(os.getpid())} {executor}\n")
     return reason
 
 
@@ -97,6 +99,8 @@ class Guard:
         self._own_group = _group_of(root, "self")
         self._used: dict[str, int] = {}
         """By file: how much each executor of this control group used at the last check."""
+        self._executor_of: dict[str, str] = {}
+        """By file: the executor to which the process belongs."""
         self._kernel_kills = _kernel_kills(root)
         self._awaits_end_until = 0.0
         self._kernel_frees_until = 0.0
@@ -130,11 +134,14 @@ class Guard:
     def _executors(self) -> dict[str, int]:
         """Return the process id of each living executor, by its file. Note which ones the kernel killed."""
         living, ended = {}, []
+        self._executor_of.clear()
         for name in os.listdir(self._folder) if os.path.isdir(self._folder) else ():
             if name.endswith(SUFFIX):
                 path = os.path.join(self._folder, name)
                 with suppress(OSError, ValueError), open(path) as file:
-                    pid, start = map(int, file.readline().split())
+                    first_line = file.readline().split()
+                    pid, start = map(int, first_line[:2])
+                    self._executor_of[path] = "".join(first_line[2:]) or path
                     if _start_of(pid) == start:
                         living[path] = pid
                     elif path in self._used:
@@ -150,7 +157,7 @@ class Guard:
         self._kernel_kills = kills
         # A dying process has no size, and version 1 of control groups shows it in the topmost group.
         self._used = {
-            path: _size(pid) or self._used.get(path, 0)
+            path: private_bytes(pid) or self._used.get(path, 0)
             for path, pid in living.items()
             if path in self._used or _group_of(self._root, pid) == self._own_group
         }
@@ -165,7 +172,7 @@ class Guard:
         return is_new or time.monotonic() < self._kernel_frees_until
 
     def _end_largest(self, executors: dict[str, int], free_memory: FreeMemory) -> bool:
-        """Kill the largest executor that counts against the limit, with its child processes.
+        """Kill the largest process of the largest executor that counts against the limit, with its children.
 
         Returns False if other processes use the memory, if that executor has another guard, or if the kernel
         has just killed a process.
@@ -176,11 +183,15 @@ class Guard:
             with suppress(OSError):
                 children.setdefault(int(_stat(pid)[1]), []).append(pid)
                 if free_memory.group is None or _is_within(_group_of(self._root, pid), free_memory.group):
-                    sizes[pid] = _size(pid)
+                    sizes[pid] = private_bytes(pid)
         families = {path: [*_family(pid, children)] for path, pid in executors.items()}
         used = {path: sum(sizes.pop(pid, 0) for pid in family) for path, family in families.items()}
-        largest = max(used, key=used.__getitem__)
-        if largest not in self._used or used[largest] < max(SMALL_BYTES, max(sizes.values(), default=0) // 2):
+        totals = Counter[str]()
+        for path, size in used.items():
+            totals[self._executor_of[path]] += size
+        largest = max(used, key=lambda path: (totals[self._executor_of[path]], used[path]))
+        total = totals[self._executor_of[largest]]
+        if largest not in self._used or total < max(SMALL_BYTES, max(sizes.values(), default=0) // 2):
             return False
         if self._kernel_has_just_killed():
             return False
@@ -334,7 +345,7 @@ def _holds_memory(pid: int, start: int) -> bool:
     return False
 
 
-def _size(pid: int) -> int:
+def private_bytes(pid: int) -> int:
     """Return the bytes that the end of a process frees; shared memory may stay."""
     with suppress(OSError), open(f"/proc/{pid}/statm") as file:
         _, resident, shared, *_ = map(int, file.read().split())

@@ -1,28 +1,22 @@
 """Finds out why the previous process of an executor ended, and what it had run.
 
-Each executor has a file. The memory guard writes its reason there before it kills the process. After a fatal
-signal, Python's `faulthandler` writes the signal and the stack there. After SIGALRM (`alarm.py`), it writes
+Each process has a file. The memory guard writes its reason there before it kills the process. After a fatal
+signal, Python's `faulthandler` writes the signal and the stack there. After that of `alarm.py`, it writes
 only the stacks. The next process reads the file.
 """
 
 from __future__ import annotations
 
-import contextlib
 import faulthandler
 import logging
-import marshal
 import os
 import re
-import signal
 import threading
 import traceback
-from collections.abc import Sequence
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.sessions import ENDED
-from ray_sched.core.runs.run_log import FinishedRun
-from ray_sched.executor.process import memory_guard
+from ray_sched.executor.process import alarm, memory_guard
 from ray_sched.runtime.remote_errors import is_internal_frame
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
@@ -63,14 +57,14 @@ class ProcessEnd(NamedTuple):
         return pb.Outcome(kind=kind, error=self.reason, value=value)
 
 
-def take_over(path: os.PathLike[str]) -> ProcessEnd:
+def take_over(path: os.PathLike[str], executor: str) -> ProcessEnd:
     """Return how the previous process ended, and record the end of this process in the same file."""
-    end = _parsed(memory_guard.register(path))
+    end = _parsed(memory_guard.register(path, executor))
     if end.reason != ENDED:
         logger.warning("the previous process of this executor was killed: %s", end.traceback or end.reason)
     file = os.open(path, os.O_WRONLY | os.O_APPEND)
     faulthandler.enable(file, all_threads=False)
-    faulthandler.register(signal.SIGALRM, file, chain=True)
+    faulthandler.register(alarm.SIGNAL, file, chain=True)
     os.register_at_fork(after_in_child=_leave_file)
     return end
 
@@ -78,7 +72,7 @@ def take_over(path: os.PathLike[str]) -> ProcessEnd:
 def _leave_file() -> None:
     """In a forked child, send crash reports to standard error, so they do not look like the executor's."""
     faulthandler.enable(2, all_threads=False)
-    faulthandler.unregister(signal.SIGALRM)
+    faulthandler.unregister(alarm.SIGNAL)
 
 
 def _parsed(text: str) -> ProcessEnd:
@@ -95,7 +89,8 @@ def _parsed(text: str) -> ProcessEnd:
         for file, line, function in reversed(_FRAME.findall(text))
     ]
     while frames and (
-        frames[0].filename == threading.__file__ or is_internal_frame(frames[0].filename, frames[0].name)
+        frames[0].filename in (threading.__file__, "<string>")
+        or is_internal_frame(frames[0].filename, frames[0].name)
     ):
         del frames[0]
     stack = "".join(traceback.format_list(frames))
@@ -107,19 +102,3 @@ def _unescaped(name: str) -> str:
     return re.sub(
         r"\\(x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5})", lambda code: chr(int(code[1][1:], 16)), name
     )
-
-
-def save_runs(path: Path, runs: Sequence[FinishedRun]) -> None:
-    """Save the list of recent runs before this process exits to stop a function."""
-    with contextlib.suppress(OSError):  # only the history gets lost
-        path.write_bytes(marshal.dumps([tuple(run) for run in runs]))
-
-
-def take_runs(path: Path) -> list[FinishedRun]:
-    """Return the saved runs, and remove their file. Return [] if there is none."""
-    try:
-        content = path.read_bytes()
-        path.unlink()
-        return [FinishedRun(*run) for run in marshal.loads(content)]
-    except (OSError, ValueError, EOFError, TypeError):  # another Python version may have written it
-        return []

@@ -1,34 +1,25 @@
-"""Keeps apart the settings of the process that functions can change, such as `os.environ`.
+"""The settings that a process takes over from its program: its environment, command line and log levels.
 
-Each program starts with the settings of a new executor. They are saved when the executor changes to another
-program, and restored when it changes back. Between calls of one program nothing is saved.
+A setting in a context variable, such as the `decimal` context, belongs to one thread or task. So what imports
+set there is recorded, and repeated for the other threads.
 """
 
 from __future__ import annotations
 
-import csv
 import decimal
-import functools
-import gc
-import locale
 import logging
-import os
-import random
-import socket
 import sys
-import tempfile
-import threading
 import traceback
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, NamedTuple
 
+from ray_sched.code import standard_settings
 from ray_sched.code.surroundings import ProcessSurroundings
-from ray_sched.executor.process import call_changes, environment
-from ray_sched.executor.process.thread_counts import ThreadCounts
+from ray_sched.executor.process import environment
 from ray_sched.executor.process.thread_settings import changes_between, separate_context, set_copies
+from ray_sched.runtime import program_warnings
 
 _replaced_levels: Final[dict[str, int]] = {}
 """The levels that named loggers had before they got those of the present program."""
@@ -50,46 +41,31 @@ class _Import(NamedTuple):
 
 
 class ProgramSettings:
-    """The settings of one program. Create the first of these objects before a function runs."""
+    """The settings of the process's program."""
 
-    def __init__(self, surroundings: ProcessSurroundings, counts: ThreadCounts | None = None) -> None:
-        self.counts = counts or ThreadCounts()
-        initial, self._of_context = _initial()
-        self._of_process = initial | {"environment": initial["environment"].with_variables(surroundings.env)}
-        if surroundings.argv:
-            self._of_process["sys.argv"] = [*surroundings.argv]
-        self._log_levels: Mapping[str, int] = {}
+    def __init__(self) -> None:
+        self._surroundings = ProcessSurroundings()
         self._imports: list[_Import] = []
+        environment.watch()
 
-    def use_log_levels(self, levels: Mapping[str, int]) -> None:
-        """Give the named loggers the levels that they have in the program, which must be the active one."""
-        self._log_levels = dict(levels)
-        _set_log_levels(self._log_levels)
-
-    def inherit(self, other: ProgramSettings) -> None:
-        """Take over the settings of a program whose modules this one uses. Imports may have changed them."""
-        own = "sys.path", "working directory"
-        self.counts, self._imports = other.counts, other._imports
-        self._of_process = {name: value for name, value in other._of_process.items() if name not in own}
-        self._of_context = _get_all(_OF_CONTEXT) if _context_owner.get() is other else other._of_context
-
-    def save(self) -> None:
-        """Save the settings of the process, before another program gets it."""
-        self._of_process = _get_all(_OF_PROCESS)
-
-    def restore(self) -> None:
-        """Give the process these settings."""
-        _set_all(_OF_PROCESS, self._of_process)
-        _set_log_levels(self._log_levels)
+    def adopt(self, surroundings: ProcessSurroundings) -> bool:
+        """Give the process the surroundings of its program, unless it has them. Return whether it had not."""
+        if surroundings == self._surroundings:
+            return False
+        self._surroundings = surroundings
+        environment.adopt(dict(surroundings.env))
+        if surroundings.argv:
+            sys.argv = [*surroundings.argv]
+        with self.importing():
+            unsupported = standard_settings.apply(surroundings.settings)
+        if unsupported:
+            program_warnings.warn(
+                f"an executor cannot use these settings of the program: {', '.join(unsupported)}"
+            )
+        return True
 
     def restore_in_context(self) -> None:
-        """Restore the settings that are local to each thread or task, in the current one."""
-        owner = _context_owner.get()
-        if owner is not self:
-            if owner is not None:
-                owner._of_context = _get_all(_OF_CONTEXT)
-            _set_all(_OF_CONTEXT, self._of_context)
-            _context_owner.set(self)
+        """Repeat in the current thread or task what imports have set in others."""
         for each in self._imports:
             if not each.is_applied.get():
                 set_copies(each.variables)
@@ -107,19 +83,6 @@ class ProgramSettings:
             is_applied = ContextVar("import", default=False)
             is_applied.set(True)
             self._imports.append(_Import(separate_context(variables), changed, is_applied))
-
-
-_context_owner: Final[ContextVar[ProgramSettings | None]] = ContextVar("settings", default=None)
-
-
-@functools.cache
-def _initial() -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the settings with which each program starts. It gets new seeds, and its own folders."""
-    environment.watch()
-    of_process = _get_all(_OF_PROCESS) | {"random": None, "numpy.random": None}
-    of_process.pop("working directory", None)
-    del of_process["sys.path"]
-    return of_process, _get_all(_OF_CONTEXT)
 
 
 def _get_all(settings: dict[str, _Setting]) -> dict[str, Any]:
@@ -165,50 +128,16 @@ def keep_log_levels_in_imports() -> None:
     logging.Logger.setLevel = set_unless_importing  # type: ignore[method-assign, assignment]
 
 
-def _set_log_levels(levels: Mapping[str, int]) -> None:
+def use_log_levels(levels: Mapping[str, int]) -> None:
+    """Give the named loggers the levels that they have in the program."""
     global _programs_log_levels
-    _programs_log_levels = levels
+    _programs_log_levels = dict(levels)
     for name in _replaced_levels.keys() - levels.keys():
         logging.getLogger(name).setLevel(_replaced_levels.pop(name))
     for name, level in levels.items():
         if (logger := logging.getLogger(name)).level != level:
             _replaced_levels.setdefault(name, logger.level)
             logger.setLevel(level)
-
-
-def _get_umask() -> int:
-    mask = os.umask(0o077)  # there is no other way to read it
-    os.umask(mask)
-    return mask
-
-
-def _set_warning_filters(filters: list[Any]) -> None:
-    warnings.resetwarnings()  # so that Python forgets which warnings another program has had
-    warnings.filters[:] = filters  # type: ignore[index]
-
-
-def _get_logging() -> tuple[Any, ...]:
-    root = logging.root
-    level = None if root.level == _callers_log_level else root.level
-    return level, root.manager.disable, root.handlers.copy(), root.filters.copy()
-
-
-def _set_logging(saved: tuple[Any, ...]) -> None:
-    if saved != _get_logging():
-        level, disabled, handlers, filters = saved
-        logging.root.handlers, logging.root.filters = handlers.copy(), filters.copy()
-        logging.root.setLevel(_callers_log_level if level is None else level)
-        logging.disable(disabled)
-
-
-def _get_numpy_random() -> Any:
-    numpy = sys.modules.get("numpy.random")
-    return numpy and numpy.get_state(legacy=False)
-
-
-def _set_numpy_random(state: Any) -> None:
-    if numpy := sys.modules.get("numpy.random"):
-        numpy.set_state(state) if state else numpy.seed()
 
 
 def _get_numpy_errors() -> Any:
@@ -231,36 +160,6 @@ def _of_decimal(name: str) -> _Setting:
     return _Setting(get, lambda value: setattr(decimal.getcontext(), name, value))
 
 
-def _set_path(path: list[str]) -> None:
-    sys.path[:] = path
-
-
-def _variable(module: object, name: str) -> _Setting:
-    return _Setting(lambda: getattr(module, name), lambda value: setattr(module, name, value))
-
-
-_OF_PROCESS: Final = {
-    "environment": _Setting(environment.save, environment.restore),
-    "sys.argv": _Setting(lambda: [*sys.argv], lambda argv: setattr(sys, "argv", [*argv])),
-    "working directory": _Setting(lambda: call_changes.folder, call_changes.enter_folder),
-    "sys.path": _Setting(lambda: [*sys.path], _set_path),
-    "umask": _Setting(_get_umask, os.umask),
-    "warnings": _Setting(lambda: [*warnings.filters], _set_warning_filters),
-    "showwarning": _variable(warnings, "showwarning"),
-    "logging": _Setting(_get_logging, _set_logging),
-    "recursion limit": _Setting(sys.getrecursionlimit, sys.setrecursionlimit),
-    "random": _Setting(random.getstate, lambda state: random.setstate(state) if state else random.seed()),
-    "numpy.random": _Setting(_get_numpy_random, _set_numpy_random),
-    "locale": _Setting(
-        lambda: locale.setlocale(locale.LC_ALL), lambda name: locale.setlocale(locale.LC_ALL, name)
-    ),
-    "socket time-out": _Setting(socket.getdefaulttimeout, socket.setdefaulttimeout),
-    "garbage collection": _Setting(gc.isenabled, lambda is_on: gc.enable() if is_on else gc.disable()),
-    "csv field size": _Setting(csv.field_size_limit, csv.field_size_limit),
-    "tempdir": _variable(tempfile, "tempdir"),
-    "threading.excepthook": _variable(threading, "excepthook"),
-    **{name: _variable(sys, name) for name in ("stdin", "stdout", "stderr", "excepthook")},
-}
 _DECIMAL: Final = "prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps", "flags"
 """Each is a setting of its own, so that an import does not pass on the `localcontext` of a call."""
 _OF_CONTEXT: Final = {

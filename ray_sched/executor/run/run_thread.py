@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -19,6 +18,7 @@ from typing import Final, TypeVar
 
 from ray_sched.basics.sleeping import sleep
 from ray_sched.core.runs.events import (
+    MOVED_PIN,
     AnswerPin,
     CountDropped,
     DepartArrived,
@@ -47,7 +47,8 @@ from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.code.script_module import check_overlap
 from ray_sched.executor.parts import DIED, Components
-from ray_sched.executor.process import call_changes, leftovers, previous_process
+from ray_sched.executor.pool.turn import TurnLock
+from ray_sched.executor.process import call_changes, leftovers
 from ray_sched.executor.run.block_runner import BlockRunner
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.function_runner import FunctionRunner
@@ -78,6 +79,7 @@ STORE_S: Final = 0.1
 RECEIPT_S: Final = 5.0
 """Time that a leaving executor waits until its outcomes are confirmed. An Ingress may be restarting."""
 POLL_S: Final = 0.001
+BEHIND_S: Final = 0.01
 
 
 class RunThread:
@@ -114,6 +116,7 @@ class RunThread:
         parts.library.completed = self._runner.completed
         parts.library.await_setup = self._runner.await_setup
         self._blocks = BlockRunner(parts, self._runner)
+        self._turn = None if parts.actor is None else parts.actor.turn
         self._history = parts.history
         self._release = parts.release if isinstance(parts.release, LoadedRelease) else None
         """The release of an app."""
@@ -127,9 +130,6 @@ class RunThread:
     def run(self) -> None:
         """Work until the executor is stopped."""
         parts = self._parts
-        # Ray blocks it in this thread, and processes that functions start inherit that:
-        # https://github.com/ray-project/ray/issues/31805
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         parts.settings.prepare_thread()
         try:
             with parts.lock:
@@ -149,7 +149,6 @@ class RunThread:
     def _answer_previous_calls(self) -> None:
         """Report what became of the calls of the previous process."""
         parts = self._parts
-        parts.endings.runs.restore(previous_process.take_runs(parts.runs_path))
         self.counts["recovered"] = parts.recovered + parts.cloudburst_answers.executor_died(
             parts.previous_end
         )
@@ -190,16 +189,20 @@ class RunThread:
         if not release.needs_recycling:
             release.count(len(run.requests))
             if release.needs_recycling:
+                self._reports.recycles()
                 self._handle(DepartArrived())
         return release.needs_recycling
 
     def _work_while(self, condition: Callable[[], bool]) -> None:
         """Receive messages and run functions. The caller holds the lock."""
+        turn = self._turn
         while condition() and not self._parts.stopping.is_set():
             try:
                 if not self._events:
                     if self._outcomes.has_news:
                         self._reports.status()
+                    if turn is not None and turn.is_held and not (self.running.all and self.running.is_busy):
+                        turn.release()
                     due_at = self._load.due_at
                     self._receive(self._next_tick if due_at is None else min(due_at, self._next_tick))
                 if self._events:
@@ -243,15 +246,18 @@ class RunThread:
 
     def wanted(self) -> dict[str, bool]:
         """Return which messages may be received."""
-        queued = len(self._events)
-        return {"calls": queued + len(self._ready) <= MAX_QUEUED, "control": queued <= 2 * MAX_QUEUED}
+        queued, front = len(self._events), self._parts.front
+        has_capacity = queued + len(self._ready) <= MAX_QUEUED and not (front is not None and front.is_behind)
+        return {"calls": has_capacity, "control": queued <= 2 * MAX_QUEUED}
 
     def _receive(self, until: float) -> None:
         """Wait for messages, until this time at the latest."""
         timeout_s = max(0.0, until - time.monotonic())
         self._receiving += 1
         self.busy_since = None
-        wanted = self.wanted() if self._ready or self._events else ALL_MESSAGES
+        wanted = self.wanted() if self._ready or self._events or self._parts.front else ALL_MESSAGES
+        if not wanted["calls"]:  # no message says that a process has caught up
+            timeout_s = min(timeout_s, BEHIND_S)
         try:
             with self._parts.unlocked:
                 if self._receiver.closed:
@@ -287,6 +293,8 @@ class RunThread:
                 self._history.arrived(event)
                 if isinstance(event, DepartArrived) and event.is_message:
                     self._reports.was_told_to_depart = True
+                if isinstance(event, DepartArrived) and self._parts.front is not None:
+                    self._parts.front.depart(event.is_last)
                 self._handle(event)
 
     def return_calls(self) -> bool:
@@ -320,7 +328,7 @@ class RunThread:
             case ReportPins():
                 pinned = self._queue.functions
                 for name in set(self._reports.functions) - set(pinned):
-                    self._parts.functions.unpin(name)
+                    (self._parts.front.pins if self._parts.front else self._parts.functions).unpin(name)
                 self._reports.functions = pinned
                 self._reports.running = not self._queue.departing
                 self._reports.is_departing = self._queue.departing
@@ -368,8 +376,22 @@ class RunThread:
             return None
         if self._has_left or self._parts.stopping.is_set() or (self.running.all and self.running.is_busy):
             return None
+        if self._turn is not None and not self._turn.is_held and self._ready and not self._queue.has_pins:
+            self._wait_for_turn(self._turn)
+            return self._next_work()  # the calls may have gone back meanwhile
         work = self._queue.next_work(self._load.least_depth)
-        return None if type(work) is Leave and (self.running.all or self._parts.async_calls.all) else work
+        return None if type(work) is Leave and self._has_calls() else work
+
+    def _wait_for_turn(self, turn: TurnLock) -> None:
+        with self._parts.unlocked:
+            turn.take()
+        if self._load.is_late and not self.running.is_busy:
+            self._load.is_late = False
+            self._reports.status()
+
+    def _has_calls(self) -> bool:
+        front = self._parts.front
+        return self._parts.occupancy.has_calls or (front is not None and front.has_processes)
 
     def _do(self, work: Work) -> None:
         if not self.running.all:
@@ -400,17 +422,18 @@ class RunThread:
             parts.cloudburst_answers.await_writes(STORE_S)
         caller = nesting.Caller(0, contextlib.nullcontext, parts.library, report_work=self._reports.work_done)
         is_done = nesting.run(caller, partial(self._run_series, run, caller, is_long))
-        if self._load.occupancy and parts.occupancy.update(time.monotonic()):
+        if parts.occupancy.has_bound_call and parts.occupancy.update(time.monotonic()):
             is_done = False  # so that a status follows
         if self._events:
             self.handle_events()
         if parts.argument_reader.has_used:
-            self._reports.status()
+            (self._reports.status if first.owner else self._reports.one_shot_ended)()
             parts.argument_reader.release()  # only now, because it takes time
+        elif first.owner is None and not (first.header.has_next and self._ready and is_done):
+            self._reports.one_shot_ended()
         elif (
             not (self._ready or parts.async_calls.starting)  # a task reports at its first wait
             or not is_done  # a call that waits frees capacity
-            or (first.owner is None and not first.header.has_next)  # as Cloudburst schedulers expect
         ):
             self._reports.status()
         else:
@@ -468,20 +491,20 @@ class RunThread:
         parts = self._parts
         has_messages = self._events or parts.inbox
         has_to_report = self._load.is_due or parts.argument_reader.has_used
-        is_restricted = self.running.all or self._load.required_depth
+        is_restricted = self.running.all or self._load.required_depth or not parts.has_turn
         return has_messages or has_to_report or is_restricted or parts.stopping.is_set()
 
     def _refuse(self, run: Run, obstacle: Obstacle) -> None:
-        """Return a run that cannot share this process, or let it wait if it cannot go elsewhere."""
+        """Return a run that would disturb the calls of this process, or let it wait if it cannot move."""
         first = run.requests[0]
-        self._parts.occupancy.on_refused(first, obstacle, time.monotonic())
         if is_bound(first):
-            self._history.request(first, "{} waits for the calls of another program")
+            self._parts.occupancy.hold(first, obstacle, time.monotonic())
+            self._history.request(first, "{} waits for other calls of its process")
             self._queue.put_back(run.requests)
             return
         for request in run.requests:
-            self._history.request(request, "{} cannot share this process, and is returned to the scheduler")
-            self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED, occupancy=self._load.occupancy))
+            self._history.request(request, "{} needs another process, and is returned to the scheduler")
+            self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED, is_refused=True))
         self.return_calls()  # the rest of a block would be refused item by item
 
     def _ends_block(self, run: Run) -> object:
@@ -503,7 +526,11 @@ class RunThread:
         error, name, reason = cb.NO_CLOUDBURST_ERROR, load.pin.name, ""
         self.loading = load.pin
         try:
-            self._parts.functions.pin(name)
+            if self._parts.front is not None:
+                with self._parts.unlocked:
+                    error, reason = self._parts.front.pins.pin(load.pin)
+            else:
+                self._parts.functions.pin(name, keeps_state=load.pin.request == MOVED_PIN)
         except FunctionNotFoundError:
             error = cb.FUNC_NOT_FOUND
         except RaySchedError as failure:
@@ -530,6 +557,8 @@ class RunThread:
             return
         self._parts.endings.failure_log.flush()
         self._parts.cloudburst_answers.finish_writes(self._parts.config.kvs.timeout_s)
+        if self._turn is not None:
+            self._turn.release()
         self._reports.wants_receipt = True
         self._reports.end_all(DIED)
         until = time.monotonic() + RECEIPT_S

@@ -1,7 +1,8 @@
 """Stops functions that run for longer than their time limit, or whose calls are cancelled.
 
-Python cannot stop a thread that runs user code. So the executor's process ends, and Ray starts a new one.
-Before that, the run gets an error, and the queued ones are returned.
+The function gets the exception `Abandoned`, so that its `finally` blocks run. That may leave the process in
+any state, and the function may catch it. So the process exits when the function has ended, or after
+`GRACE_S`, and the executor starts a new one. Its queued runs are returned.
 For functions that hold the GIL, see `process/alarm.py`. An async function is cancelled first (see
 `async_calls.py`). These rules apply to it only if its task goes on. A call with `threads` is never
 cancelled first: an exception at any line may break what the threads share, so the process has to end.
@@ -22,26 +23,23 @@ A local executor cannot end its process. It always abandons the function, and ta
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import math
-import sys
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from ray_sched.core.runs.requests import RunRequest
-from ray_sched.core.runs.run_log import ALL, CANCELLED
+from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.executor.parts import Components
-from ray_sched.executor.process import previous_process
 from ray_sched.executor.run.async_calls import BLOCKED_S, STOP_S, AsyncCall
-from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
+from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.failure_log import traceback_of
 from ray_sched.executor.run.generators import UNREAD
+from ray_sched.executor.run.interrupts import raise_in
 from ray_sched.executor.run.invocation import Failed, StoppedError
 from ray_sched.runtime import nesting
-from ray_sched.runtime.remote_errors import is_internal_frame
 from ray_sched.wire import cloudburst_pb2 as cb
 
 logger = logging.getLogger(__name__)
@@ -49,8 +47,8 @@ logger = logging.getLogger(__name__)
 RAISE_AGAIN_S: Final = 1.0
 """The interval between two exceptions for an abandoned function, which may catch them."""
 DEADLOCK_S: Final = 30.0
-SEND_S: Final = 0.1
-"""ZeroMQ usually sends the outcomes within this time. Otherwise the next process does."""
+GRACE_S: Final = 1.0
+"""How long a function may clean up after the exception, if its process has no other call."""
 
 
 class TimeLimits:
@@ -67,6 +65,9 @@ class TimeLimits:
         self._return_calls = return_calls
         self._exit_process = exit_process
         self._abandoned: list[RunningFunction] = []
+        self._has_exited = False
+        self._exit_at = math.inf
+        """The end of the grace period, which begins when the other calls have ended."""
         self._stalled_at = math.inf
         """Since when the other calls may be waiting for the lock or limit of an abandoned function."""
 
@@ -78,7 +79,7 @@ class TimeLimits:
                 self._stop(function, requests, failed)
         if self._parts.async_calls.all:
             self._check_async(now)
-        if self._parts.occupancy.restart_reason and not self._parts.reports.is_ending:
+        if self._parts.occupancy.restart_reason and not self._has_exited:
             with self._parts.lock:
                 self._check_abandoned(now)
 
@@ -89,11 +90,11 @@ class TimeLimits:
         with self._parts.lock:
             for function in [each for each in self._stack.all if not each.has_returned]:
                 self._stack.abandon(function)
-                _raise_in(function.thread)
+                raise_in(function.thread)
             for call in self._parts.async_calls.all.copy():
                 if call.thread and not call.has_returned:
                     self._parts.async_calls.abandon(call)
-                    _raise_in(call.thread)
+                    raise_in(call.thread)
 
     def _check_async(self, now: float) -> None:
         calls = self._parts.async_calls
@@ -118,12 +119,13 @@ class TimeLimits:
             now = time.monotonic()
             function.answer = partial(self._answer, requests, failed, now - function.began)
             self._give_up(function, now)
-            if len(self._stack.all) == 1 and not parts.async_calls.all and parts.occupancy.can_restart:
-                self._exit()
-                return
             self._stack.abandon(function)
             nesting.disregard(requests)
-            if not any(request.header.holds_places for request in requests):
+            if parts.actor is not None and parts.occupancy.has_calls:
+                parts.actor.turn.release()
+            is_alone = parts.occupancy.can_restart and not parts.occupancy.has_calls
+            # A retry must not start while the function cleans up.
+            if not any(each.header.holds_places or (is_alone and _has_retry(each)) for each in requests):
                 function.end_calls()
             self._check_abandoned(now)
             parts.reports.status()
@@ -137,10 +139,16 @@ class TimeLimits:
     def _check_abandoned(self, now: float) -> None:
         """Stop the abandoned functions, and end the process when that is due. The caller holds the lock."""
         parts = self._parts
-        if not parts.occupancy.has_calls and parts.occupancy.can_restart:
-            self._exit()
-            return
         going_on = [each for each in self._abandoned if self._goes_on(each)]
+        if not parts.occupancy.has_calls and parts.occupancy.can_restart:
+            parts.reports.is_ending = True
+            self._exit_at = min(self._exit_at, now + GRACE_S)
+            cleaning_up = going_on if now < self._exit_at else []
+            for each in cleaning_up:
+                self._interrupt(each, now, is_last=True)
+            if not cleaning_up:
+                self._exit()
+            return
         ruled = [request for each in going_on for request in each.requests if request.header.holds_places]
         runs = tuple([request.number for request in ruled])
         has_news, parts.reports.stopping_runs = runs != parts.reports.stopping_runs, runs
@@ -172,7 +180,7 @@ class TimeLimits:
             return not function.has_returned
         return function in self._stack.abandoned and not function.is_frozen
 
-    def _interrupt(self, function: RunningFunction, now: float) -> None:
+    def _interrupt(self, function: RunningFunction, now: float, *, is_last: bool = False) -> None:
         """Raise `Abandoned` in a function. If it still blocks the event loop, the loop gets a new thread."""
         if now - function.raised_at < RAISE_AGAIN_S or not self._goes_on(function):
             return
@@ -182,7 +190,7 @@ class TimeLimits:
             thread = step.thread
             if now - function.stopped_at >= RAISE_AGAIN_S:
                 self._parts.loop.replace_thread(step)
-        if thread and _raise_in(thread):
+        if thread and raise_in(thread, is_last=is_last):
             function.raised_at = now
 
     def _answer(self, requests: tuple[RunRequest, ...], failed: Failed, run_s: float) -> None:
@@ -192,27 +200,21 @@ class TimeLimits:
     def _exit(self) -> None:
         """End the process. The caller holds the lock, so that nothing else starts."""
         parts = self._parts
-        parts.reports.is_ending = True
+        parts.reports.is_ending = self._has_exited = True
+        parts.exit_hooks.run()
         while self._abandoned:
             self._abandoned.pop(0).end_calls()
-        previous_process.save_runs(parts.runs_path, parts.endings.runs.after(ALL))
         self._return_calls()
         parts.load.is_late = True
         parts.reports.status()
         parts.cloudburst_answers.await_writes(parts.config.kvs.timeout_s)
         logger.warning("executor %s exits %s", parts.place, parts.occupancy.restart_reason)
         parts.endings.failure_log.flush()
-        parts.stopping.wait(SEND_S)
         self._exit_process()
 
 
-def _raise_in(thread: int) -> bool:
-    """Raise `Abandoned` in a thread. Return False instead if it is in ray_sched's code, which calls share."""
-    frame = sys._current_frames().get(thread)
-    if frame is None or is_internal_frame(frame.f_code.co_filename, frame.f_code.co_name):
-        return False
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(Abandoned))
-    return True
+def _has_retry(request: RunRequest) -> bool:
+    return not request.is_cancelled and request.failures < request.header.retries
 
 
 def _reason_to_stop(

@@ -46,10 +46,13 @@ MAX_WRITTEN: Final = 1000
 class MachineBlobs:
     """The blobs of one machine. Thread-safe.
 
-    `on_kept` gets the answers to `BlobOrders`. The constructor raises ConfigError.
+    `on_kept` gets the answers to `BlobOrders`. A program's process passes the `origin` of its actor, which
+    serves the results after that process has exited. The constructor raises ConfigError.
     """
 
-    def __init__(self, base: ExecutorBase, on_kept: Callable[[pb.KeptBlob], None]) -> None:
+    def __init__(
+        self, base: ExecutorBase, on_kept: Callable[[pb.KeptBlob], None], origin: str | None = None
+    ) -> None:
         config, ip = base.config, base.ip
         self.log = base.load.cache
         self.cache = MachineCache(ip, config.executor.cache_bytes, self.log.evicted)
@@ -77,12 +80,13 @@ class MachineBlobs:
                 ip,
                 base.keys,
                 lambda name: self._folder().content_of(name),
-                port=blob_port(base.tid),
+                port=blob_port(base.tid) if origin is None else 0,
                 users=config.user_ids,
             )
         except OSError as error:
             logger.warning("Large results are sent through the store: %s", error)
-        self.origin = "" if self._server is None else self._server.origin
+        self._is_of_actor = origin is None
+        self.origin = "" if self._server is None else self._server.origin if origin is None else origin
 
     # --- writing ---
 
@@ -256,6 +260,7 @@ class MachineBlobs:
         if self._server is not None:
             self._server.close()
         self.fetcher.close()
-        self.cache.clear()
+        if self._is_of_actor:
+            self.cache.clear()
         if self._opened is not None:
             self._opened.close()

@@ -133,7 +133,7 @@ def test_only_the_latest_forgotten_calls_are_remembered_and_not_their_results() 
 @pytest.mark.parametrize(
     ("event", "detail", "values", "state"),
     [
-        ("send", ((THERE,), 5, ((1, 0),)), [7], AFTER["send"]),
+        ("send", ((THERE,), 5, ((1, 0),), ""), [7], AFTER["send"]),
         ("hand over", ((THERE,), 0, ((1, 0),)), None, AFTER["hand over"]),
         ("hold", ("pause", 9.0), None, Delayed(9.0)),
         ("hold", ("pause", 9.0, ""), None, Delayed(9.0, "")),

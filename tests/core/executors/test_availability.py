@@ -120,7 +120,7 @@ def test_an_executor_whose_send_queue_is_full_is_overloaded_until_that_has_capac
 
 
 def load(t: ExecutorTable, now: float, in_flight: int = 0, address: Address = A, **fields: Any) -> None:
-    t.on_load(address, ThreadStatus(running=True, **fields), in_flight, now)
+    t.on_load(address, ThreadStatus(running=True, **fields), fields.get("open", 0) + in_flight, now)
 
 
 def reporting(*addresses: Address) -> ExecutorTable:

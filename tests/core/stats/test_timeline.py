@@ -49,14 +49,6 @@ def test_an_attempt_has_its_function_executor_waits_and_inputs_but_no_arguments(
     assert "secret" not in repr(run)
 
 
-def test_an_extra_process_is_not_one_of_the_executors() -> None:
-    group = Group(1)
-    group.join(1)
-    group.report(1, is_extra=True)
-    run = run_of(group)
-    assert ([*run.executors], run.extras) == (["10.0.0.1:0"], {"10.0.0.1:1"})
-
-
 def test_each_attempt_of_a_call_is_there_and_a_call_that_never_ran_is_not() -> None:
     group = Group(1)
     [run] = group.call("f", "a", retries=1)

@@ -183,19 +183,6 @@ def register_scaled(bench: Bench, run: str = "", /, **scales: int) -> None:
         bench.kvs.put_bytes(f"funcs/{name}", value.SerializeToString())
 
 
-def test_a_new_run_removes_the_functions_of_idle_runs(
-    bench: Bench, programs: LoadedPrograms, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    functions = Functions(bench.kvs.get, None, programs)
-    for run in ("first", "second", "third"):
-        register_scaled(bench, run, **{run: 1})
-    assert functions.get("first") is not functions.get("second")
-    assert functions.names() == ["first", "second"]
-    monkeypatch.setattr(loaded_functions, "IDLE_RUN_S", 0)
-    functions.get("third")
-    assert functions.names() == ["third"]
-
-
 MODEL = """
 import sys
 model, loads = None, []

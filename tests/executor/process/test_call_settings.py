@@ -24,7 +24,7 @@ def run(folder: Path, script: str, *arguments: str) -> None:
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="BLAS uses at most the machine's cores")
-def test_libraries_follow_the_program_and_the_size_in_each_thread(tmp_path: Path) -> None:
+def test_libraries_follow_the_size_in_each_thread(tmp_path: Path) -> None:
     run(tmp_path, "cores_in_threads.py")
 
 

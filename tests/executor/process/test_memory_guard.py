@@ -153,7 +153,7 @@ def test_a_guard_ends_only_its_own_executor_and_only_the_largest_in_the_full_gro
     with subprocess.Popen(["cat"], stdin=PIPE) as small, subprocess.Popen(["cat"], stdin=PIPE) as large:
         executors = {"a": small, "b": large}
         sizes = {small.pid: GIB, large.pid: 8 * GIB}
-        monkeypatch.setattr(memory_guard, "_size", lambda pid: sizes.get(pid, 0))
+        monkeypatch.setattr(memory_guard, "private_bytes", lambda pid: sizes.get(pid, 0))
         for name, process in executors.items():
             identity = f"{process.pid} {memory_guard._start_of(process.pid)}\n"
             play(tmp_path, {f"proc/{process.pid}/cgroup": f"0::/jobs/{name}\n", f"{name}.memory": identity})
@@ -201,11 +201,11 @@ def test_a_small_executor_is_not_the_cause_unless_the_kernel_killed_it(
 def test_a_dying_executor_keeps_its_guard_and_its_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    seen = {"_kernel_kills": 0, "_start_of": 7, "_size": 10**9, "_group_of": ("job",)}
+    seen = {"_kernel_kills": 0, "_start_of": 7, "private_bytes": 10**9, "_group_of": ("job",)}
     for name in seen:
         monkeypatch.setattr(memory_guard, name, lambda *given, name=name: seen[name])
     monkeypatch.setattr(Guard, "free_memory", lambda guard: FreeMemory(GIB, 2 * GIB))
-    changes = iter([{"_kernel_kills": 1, "_size": 0, "_group_of": ()}, {"_start_of": 0}])
+    changes = iter([{"_kernel_kills": 1, "private_bytes": 0, "_group_of": ()}, {"_start_of": 0}])
     clock = SimpleNamespace(sleep=lambda seconds: seen.update(next(changes)), monotonic=float)
     monkeypatch.setattr(memory_guard, "time", clock)
     play(tmp_path, {"a.memory": "12345 7\n"})
@@ -220,7 +220,7 @@ def test_no_executor_is_killed_while_the_kernel_frees_its_own_victim(
     monkeypatch.setattr(memory_guard, "_kernel_kills", lambda root: seen["kills"])
     monkeypatch.setattr(memory_guard, "time", SimpleNamespace(sleep=float, monotonic=lambda: seen["now"]))
     with subprocess.Popen(["cat"], stdin=PIPE) as innocent:
-        monkeypatch.setattr(memory_guard, "_size", lambda pid: GIB if pid == innocent.pid else 0)
+        monkeypatch.setattr(memory_guard, "private_bytes", lambda pid: GIB if pid == innocent.pid else 0)
         play(tmp_path, {"a.memory": f"{innocent.pid} {memory_guard._start_of(innocent.pid)}\n"})
         guard, full = Guard(str(tmp_path)), FreeMemory(-1, 2 * GIB)
         executors = guard._executors()

@@ -1,5 +1,4 @@
-"""What one program sets in an executor's process is not there for the next one, and is there when it
-returns."""
+"""What the calls in a process find when its program has several versions."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ import pytest
 
 from tests.waiting import WAIT_S
 
-EXECUTOR = (Path(__file__).with_name("scripts") / "two_programs.py").read_text()
+EXECUTOR = (Path(__file__).with_name("scripts") / "two_versions.py").read_text()
 """The settings belong to the whole process, so each test has one of its own."""
 
 
@@ -21,13 +20,9 @@ def run(folder: Path, case: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_each_program_has_its_own_settings(tmp_path: Path) -> None:
-    run(tmp_path, "own_settings")
-
-
 @pytest.mark.parametrize("case", ["workers_of_joblib", "fork_server"])
 @pytest.mark.slow
-def test_reused_processes_serve_only_their_program_and_end_with_its_pools(tmp_path: Path, case: str) -> None:
+def test_reused_processes_serve_only_their_version_and_end_with_its_pools(tmp_path: Path, case: str) -> None:
     run(tmp_path, case)
 
 
@@ -37,11 +32,3 @@ def test_calls_in_all_threads_get_what_an_import_has_set_in_its_context(tmp_path
 
 def test_a_call_gets_the_folder_that_has_the_path_of_the_working_directory_now(tmp_path: Path) -> None:
     run(tmp_path, "replaced_folder")
-
-
-def test_all_programs_get_the_variables_that_the_import_of_a_package_sets(tmp_path: Path) -> None:
-    (tmp_path / "site-packages").mkdir()
-    (tmp_path / "site-packages" / "installed.py").write_text(
-        "import os\nos.environ.setdefault('AT_IMPORT', '1')\ndef configure(): os.environ['LATER'] = '1'\n"
-    )
-    run(tmp_path, "variables_of_an_import")

@@ -1,17 +1,13 @@
 """The module of the programs in `test_occupancy.py`. Each runs in a folder with its name."""
 
 import asyncio
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from ray_sched.client.functions import plain
 from ray_sched.runtime import nesting
 
 scale = 0
-pool = ThreadPoolExecutor(1)
-tasks = set()
 
 
 def _seen():
@@ -25,15 +21,8 @@ def _until_end():
     return _seen()
 
 
-async def _polls():
-    while not Path("../end").exists():
-        await asyncio.sleep(0.005)
-
-
 seen = plain(_seen)
 counts = plain(lambda *given: Path("../counted").touch())
-leaves_thread = plain(lambda: threading.Thread(target=_until_end).start())
-leaves_pool = plain(lambda: pool.submit(time.sleep, 0).result())
 
 
 @plain
@@ -51,8 +40,3 @@ def waits():
     with nesting.waiting():
         _until_end()
     return _seen()
-
-
-@plain
-async def leaves_task():
-    tasks.add(asyncio.create_task(_polls()))

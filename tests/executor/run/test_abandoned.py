@@ -96,7 +96,7 @@ def start_waiting(bench: Bench) -> int:
 
 
 def is_ending(status: Any) -> bool:
-    return status.least_depth == NO_CALLS and status.occupancy > 0
+    return status.least_depth == NO_CALLS
 
 
 def test_the_process_ends_after_the_call_that_waits_for_an_overdue_one(
@@ -108,7 +108,7 @@ def test_the_process_ends_after_the_call_that_waits_for_an_overdue_one(
     assert failure(ingress.result(start_nested(bench, tmp_path, "spin", LIMITED)))[0] == TOO_LONG
     bench.statuses(is_ending)
     assert ingress.outcome(ingress.run("quick", depth=1)).kind == pb.Outcome.RETURNED
-    eventually(lambda: not bench.executors[0]._parts.stack.abandoned, "the function has stopped")
+    eventually(lambda: not bench.executors[0].parts.stack.abandoned, "the function has stopped")
     assert not ended.is_set()
     (tmp_path / "wait").touch()
     assert ingress.result(waiting) == "waited"
@@ -119,7 +119,9 @@ def test_the_process_ends_after_the_call_that_waits_for_an_overdue_one(
 def test_the_process_does_not_wait_for_a_cancelled_function_that_does_not_stop(
     bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch, outer: str
 ) -> None:
-    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)  # as if it were blocked in C code
+    monkeypatch.setattr(
+        time_limits, "raise_in", lambda thread, is_last=False: True
+    )  # as if it were blocked in C code
     ingress = bench.ingress
     waiting = start_waiting(bench) if outer == "wait" else ingress.run("task")
     eventually(lambda: outer == "wait" or (tmp_path / "started").exists())
@@ -135,13 +137,13 @@ def test_the_process_does_not_wait_for_a_cancelled_function_that_does_not_stop(
 def test_a_stopped_function_that_waits_spares_the_deeper_call_and_does_not_go_on(
     bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+    monkeypatch.setattr(time_limits, "raise_in", lambda thread, is_last=False: True)
     ingress, waiting = bench.ingress, start_waiting(bench)
     deeper = start_nested(bench, tmp_path, "spin")
     ingress.cancel(waiting)
     assert ingress.outcome(waiting).kind == pb.Outcome.CANCELLED
     (tmp_path / "wait").touch()
-    eventually(lambda: not bench.executors[0]._parts.stack.abandoned, "the function has stopped")
+    eventually(lambda: not bench.executors[0].parts.stack.abandoned, "the function has stopped")
     assert not ended.is_set() and not (tmp_path / "went on").exists()
     (tmp_path / "spin").touch()
     assert ingress.result(deeper) is None
@@ -152,9 +154,9 @@ def test_a_stopped_function_that_waits_spares_the_deeper_call_and_does_not_go_on
 def test_a_call_keeps_its_lock_until_it_has_stopped(
     bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch, stops: bool
 ) -> None:
-    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+    monkeypatch.setattr(time_limits, "raise_in", lambda thread, is_last=False: True)
     monkeypatch.setattr(time_limits, "STOP_S", WAIT_S)
-    ingress, running = bench.ingress, bench.executors[0]._parts.stack
+    ingress, running = bench.ingress, bench.executors[0].parts.stack
     start_waiting(bench)
     locked = start_nested(bench, tmp_path, "spin", pb.CallOptions(lock="a"))
     ingress.cancel(locked)
@@ -173,7 +175,7 @@ def test_a_call_keeps_its_lock_until_it_has_stopped(
 def test_the_process_ends_if_its_calls_may_wait_for_the_lock_of_a_blocked_function(
     bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+    monkeypatch.setattr(time_limits, "raise_in", lambda thread, is_last=False: True)
     start_waiting(bench)
     locked = start_nested(bench, tmp_path, "spin", pb.CallOptions(lock="a"))
     bench.ingress.cancel(locked)
@@ -187,7 +189,7 @@ def test_the_process_ends_if_its_calls_may_wait_for_the_lock_of_a_blocked_functi
 def test_a_stopped_function_that_waits_for_a_call_gives_up_its_lock(
     bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+    monkeypatch.setattr(time_limits, "raise_in", lambda thread, is_last=False: True)
     monkeypatch.setattr(time_limits, "STOP_S", 0.0)
     ingress, waiting = bench.ingress, start_waiting(bench)
     locked = start_nested(bench, tmp_path, "wait", pb.CallOptions(lock="a"))
@@ -198,8 +200,8 @@ def test_a_stopped_function_that_waits_for_a_call_gives_up_its_lock(
     assert ingress.outcome(locked).kind == pb.Outcome.CANCELLED and not ended.is_set()
     (tmp_path / "wait").touch()
     assert ingress.result(waiting) == "waited"
-    assert ended.wait(WAIT_S) and bench.executors[0]._parts.stack.abandoned
-    [frozen] = bench.executors[0]._parts.stack.abandoned
+    assert ended.wait(WAIT_S) and bench.executors[0].parts.stack.abandoned
+    [frozen] = bench.executors[0].parts.stack.abandoned
     eventually(lambda: all(each.requests != frozen.requests for each in nesting._running))
 
 
@@ -227,7 +229,7 @@ def test_a_function_that_goes_on_after_its_cancel_spares_the_tasks_beside_it(
         monkeypatch.setattr(time_limits, "BLOCKED_S", 0.0)
         monkeypatch.setattr(time_limits, "STOP_S", WAIT_S)
     else:
-        monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+        monkeypatch.setattr(time_limits, "raise_in", lambda thread, is_last=False: True)
         monkeypatch.setattr(time_limits, "STOP_S", -1.0)
     ingress = bench.ingress
     bystander, cancelled = cancel_beside_a_task(bench, tmp_path, name, lock)
@@ -242,14 +244,14 @@ def test_a_function_that_goes_on_after_its_cancel_spares_the_tasks_beside_it(
 def test_tasks_go_on_while_a_stopped_one_blocks_the_thread_of_their_loop(
     bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch, wakes: bool
 ) -> None:
-    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+    monkeypatch.setattr(time_limits, "raise_in", lambda thread, is_last=False: True)
     for module, name in (time_limits, "RAISE_AGAIN_S"), (async_calls, "STOP_S"), (time_limits, "BLOCKED_S"):
         monkeypatch.setattr(module, name, 0.0)
     first = start_nested(bench, tmp_path, "bystander")
-    blocked_thread = bench.executors[0]._parts.loop._thread
+    blocked_thread = bench.executors[0].parts.loop._thread
     later = start_nested(bench, tmp_path, "bystander")
     bench.ingress.cancel(start_nested(bench, tmp_path, "blocking"))
-    eventually(lambda: bench.executors[0]._parts.loop._thread is not blocked_thread)
+    eventually(lambda: bench.executors[0].parts.loop._thread is not blocked_thread)
     if wakes:
         (tmp_path / "spin").touch()
         eventually(lambda: not blocked_thread.is_alive())

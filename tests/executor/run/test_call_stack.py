@@ -58,11 +58,8 @@ def test_a_stopped_function_ends_the_process(
         pb.Outcome.MAY_RETRY if time_limit_ms else pb.Outcome.CANCELLED
     )
     assert bench.ingress.outcome(behind).kind == pb.Outcome.RETURNED
+    assert [("ERROR: " + each.error, each.id) for each in executor.runs_after(0)] == [(message, f"id-{run}")]
     go.touch()
-    executor.stop()
-    next_process = bench.start()
-    eventually(lambda: next_process.runs_after(0))
-    assert [("ERROR: " + run.error, run.id) for run in next_process.runs_after(0)] == [(message, f"id-{run}")]
 
 
 def test_a_call_that_is_cancelled_before_it_starts_does_not_run(

@@ -92,7 +92,7 @@ def test_a_time_limit_stops_one_thread_and_the_process_after_the_others(
     overdue = executor.start(5, time_limit_ms=100)
     assert failure(bench.ingress.result(overdue))[0] == "ERROR: exceeded its time limit of 0.1 s"
     bench.statuses(lambda status: status.least_depth == NO_CALLS)
-    [abandoned] = executor.server._parts.async_calls._abandoned
+    [abandoned] = executor.server.parts.async_calls._abandoned
     eventually(lambda: abandoned.has_returned, timeout_s=WAIT_S / 2)
     assert not executor.exited.is_set()
     assert type(executor.finish(bystander)) is int
@@ -102,7 +102,9 @@ def test_a_time_limit_stops_one_thread_and_the_process_after_the_others(
 def test_a_blocked_thread_keeps_its_lock(
     bench: Bench, executor: Executor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)  # as if it were blocked in C code
+    monkeypatch.setattr(
+        time_limits, "raise_in", lambda thread, is_last=False: True
+    )  # as if it were blocked in C code
     monkeypatch.setattr(time_limits, "STOP_S", WAIT_S)
     executor.start(5)
     bench.ingress.cancel(locked := executor.start(5, lock="a"))

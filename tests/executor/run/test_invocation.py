@@ -10,7 +10,6 @@ from collections.abc import Iterator
 import pytest
 
 import ray_sched
-from ray_sched.executor.run.occupancy import threads_left_running
 from ray_sched.testing import local_group
 from tests.waiting import WAIT_S, eventually
 
@@ -93,12 +92,3 @@ def test_a_failed_call_keeps_no_local_variables(way: str) -> None:
         with pytest.raises((ValueError, ray_sched.errors.TimeLimitError)):
             WAYS[way](group.client)
         eventually(lambda: references and not any(each() for each in references))
-
-
-def test_the_check_before_a_switch_of_programs_keeps_no_variables_of_its_callers() -> None:
-    def call():
-        argument = watched()
-        threads_left_running([], [])
-        return weakref.ref(argument)
-
-    assert call()() is None

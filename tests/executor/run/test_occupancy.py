@@ -7,7 +7,6 @@ import json
 import pickle
 import subprocess
 import sys
-import time
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,12 +15,11 @@ from typing import Any
 import pytest
 
 from ray_sched.code import sources
-from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.core.catalog.registry import RUN
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.executor.bench import Bench, failure
-from tests.waiting import WAIT_S, eventually
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -30,19 +28,19 @@ EXECUTOR = """
 import pickle, sys, threading
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.executor.run import occupancy
-occupancy.THREADS_S, occupancy.BOUND_S = 2.0, 0.5
+occupancy.BOUND_S = 0.5
 ExecutorServer(pickle.load(sys.stdin.buffer), 0, owns_process=True).start()
 threading.Event().wait()
 """
 
 
 class Process:
-    """An executor, and the programs `a` and `b`. Their functions are those of `occupants.py`."""
+    """An executor, and the versions `a` and `b` of a program. Their functions are those of `occupants.py`."""
 
     def __init__(self, bench: Bench, folder: Path, process: subprocess.Popen[bytes]) -> None:
         self.bench, self.ingress, self.folder, self.process = bench, bench.ingress, folder, process
 
-    def register(self, program, function, scale=1, run="", began=1.0, env=()) -> str:
+    def register(self, program, function, scale=1) -> str:
         folder = self.folder / program
         folder.mkdir(exist_ok=True)
         archive, manifest = io.BytesIO(), sources.Manifest(str(folder), {"occupants": "/"}, [], "")
@@ -52,12 +50,11 @@ class Process:
                 zipfile.ZipInfo("occupants.py"), Path(__file__).with_name("occupants.py").read_text()
             )
         named = f"coccupants\n{function}\n.".encode()
-        value = cb.Value(named=named, sources=archive.getvalue(), run_began=began)
-        value.surroundings = ProcessSurroundings(("serve", run), env).serialized()
+        value = cb.Value(named=named, sources=archive.getvalue())
         value.variables.add(name="occupants:scale", value=pickle.dumps(scale))
-        value.variables.add(name=RUN, value=(run or program).encode())
+        value.variables.add(name=RUN, value=b"run")
         self.bench.kvs.put_bytes(
-            f"funcs/{(name := f'{program} {function} {scale} {run}')}", value.SerializeToString()
+            f"funcs/{(name := f'{program} {function} {scale}')}", value.SerializeToString()
         )
         return name
 
@@ -77,10 +74,7 @@ class Process:
         return self.ingress.result(run)
 
     def is_refused(self, run: int) -> bool:
-        return self.ingress.outcome(run).occupancy > 0
-
-    def wait_until_open(self) -> None:
-        eventually(lambda: not self.bench.statuses()[-1].occupancy)
+        return self.ingress.outcome(run).is_refused
 
 
 @pytest.fixture
@@ -96,7 +90,7 @@ def executor(bench: Bench, tmp_path: Path) -> Iterator[Process]:
 
 
 @pytest.mark.parametrize("occupant", ["task", "waits"])
-def test_other_programs_and_time_limits_are_refused_until_the_process_is_empty(
+def test_other_versions_and_time_limits_are_refused_until_the_process_is_empty(
     executor: Process, occupant: str
 ) -> None:
     ingress, first = executor.ingress, executor.occupy(occupant)
@@ -112,7 +106,6 @@ def test_other_programs_and_time_limits_are_refused_until_the_process_is_empty(
     changed = executor.run("a", registered=other_value, depth=1)
     assert executor.is_refused(changed) if occupant == "task" else ingress.result(changed) == ("a", 2)
     assert executor.end(first) == ("a", 1)
-    executor.wait_until_open()
     assert ingress.result(executor.run("b", options=LIMITED)) == ("b", 1)
 
 
@@ -122,34 +115,7 @@ def test_a_call_with_a_time_limit_shares_its_process_with_its_nested_calls(execu
     assert executor.end(first) == ("a", 1)
 
 
-def test_the_workers_of_an_application_share_a_process_but_a_later_run_does_not(executor: Process) -> None:
-    ingress, loaded_before = executor.ingress, {"run": "second worker"}
-    assert ingress.result(executor.run("a", registered=loaded_before)) == ("a", 1)
-    first = executor.occupy("task")
-    for worker in (loaded_before, {"run": "third worker"}):
-        assert ingress.result(executor.run("a", registered=worker)) == ("a", 1)
-    assert executor.is_refused(executor.run("a", registered={"run": "test", "env": (("MODE", "test"),)}))
-    assert executor.is_refused(executor.run("a", registered={"run": "later", "began": time.time()}))
-    assert executor.end(first) == ("a", 1)
-
-
-@pytest.mark.parametrize("leaves", ["leaves_thread", "leaves_task"])
-def test_the_process_waits_for_what_a_function_has_left_running(executor: Process, leaves: str) -> None:
-    executor.ingress.result(executor.run("a", leaves))
-    assert executor.is_refused(executor.run("b"))
-    (executor.folder / "end").touch()
-    executor.wait_until_open()
-    assert executor.ingress.result(executor.run("b", "leaves_pool")) is None
-    assert executor.ingress.result(executor.run("a")) == ("a", 1), "an idle thread of a pool does not count"
-
-
-def test_the_process_ends_if_a_thread_keeps_it_from_another_program(executor: Process) -> None:
-    executor.ingress.result(executor.run("a", "leaves_thread"))
-    assert executor.is_refused(executor.run("b"))
-    assert executor.process.wait(WAIT_S) == 1
-
-
-def test_a_call_of_a_cloudburst_scheduler_waits_for_the_async_calls_of_another_program(
+def test_a_call_of_a_cloudburst_scheduler_waits_for_the_async_calls_of_another_version(
     executor: Process,
 ) -> None:
     bench, first = executor.bench, executor.occupy("task")

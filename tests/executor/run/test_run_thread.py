@@ -138,7 +138,7 @@ def test_a_second_close_leaves_the_file_for_the_next_process(bench: Bench, go: P
     bench.push(ports.CLASSIC.call, cb.FunctionCall(name="hold", response_key="key").SerializeToString())
     eventually(lambda: executor.status()["doing"])
     executor.stop(timeout_s=0.1)
-    executor._parts.close()
+    executor.parts.close()
     go.touch()
     following = bench.start()
     assert following.status()["recovered"] == 1

@@ -19,8 +19,8 @@ from ray_sched.wire import calls_pb2 as pb
 
 
 @pytest.fixture
-def parts(tmp_path):
-    parts = MagicMock(runs_path=tmp_path / "runs")
+def parts():
+    parts = MagicMock()
     parts.async_calls.all, parts.endings.runs.after.return_value = [], []
     parts.occupancy.restart_reason = ""
     return parts
@@ -44,7 +44,8 @@ def test_no_call_can_start_between_the_error_and_the_end_of_the_process(parts):
     events = []
     parts.lock.__exit__.side_effect = lambda *error: events.append("unlocked")
     parts.endings.end.side_effect = lambda *ending: events.append("error")
-    parts.stack = SimpleNamespace(all=[overdue()])
+    parts.stack = SimpleNamespace(all=[overdue()], abandoned=[], abandon=lambda function: None)
+    parts.occupancy.has_calls = False
     TimeLimits(parts, MagicMock(), lambda: events.append("exit")).check(2.0)
     assert events == ["error", "exit", "unlocked"]
 
@@ -54,10 +55,12 @@ def test_no_call_can_start_between_the_error_and_the_end_of_the_process(parts):
     [([5], [], 5), ([5, 9], [7], 9), ([5], [7], 7), ([5], [inf], 3605), ([inf, 5], [], 3605)],
 )
 def test_the_alarm_waits_for_the_other_calls(monkeypatch, of_functions, of_tasks, ends_at):
-    monkeypatch.setattr(alarm, "signal", signal := MagicMock())
+    library = MagicMock()
+    monkeypatch.setattr(alarm, "_timer", lambda: (library, "timer"))
     monkeypatch.setattr(alarm, "time", SimpleNamespace(monotonic=lambda: 0.0))
     alarm.set_for(of_functions, of_tasks, 3600)
-    signal.setitimer.assert_called_once_with(signal.ITIMER_REAL, ends_at + alarm.GRACE_S)
+    times = alarm._TIMES.pack(0, 0, int(ends_at + alarm.GRACE_S), 0)
+    library.timer_settime.assert_called_once_with("timer", 0, times, None)
 
 
 def limited(limit_s):

@@ -157,6 +157,7 @@ class Group:
                     else 0.0,
                     "functions": [name for name, on in pinned_on.items() if self.dags and address in on],
                     "running": running,
+                    "processes": [],
                 }
                 for index, (address, running) in enumerate(runs.items())
             ],

@@ -17,7 +17,7 @@ def counts():
 
 
 settings = CallSettings(owns_process=True)
-settings.switch_program(lambda: None)
+settings.switch_version(lambda: None)
 assert counts() == {1}
 release = LoadedRelease("app@1", "", Path.cwd(), lambda phase: None)
 release._settings = ReleaseSettings(env={"OMP_NUM_THREADS": "2"})

@@ -1,4 +1,4 @@
-"""Switches programs and cores as an executor does, from several threads. The argument is OpenMP's file."""
+"""Switches cores as an executor does, from several threads. The argument is OpenMP's file."""
 
 import ctypes
 import os
@@ -7,11 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.executor.process.call_settings import CallCores, CallSettings
-from ray_sched.executor.process.process_settings import ProgramSettings
 
 os.environ["OMP_NUM_THREADS"] = "1"
 settings = CallSettings(owns_process=True)
-first, second = [ProgramSettings(ProcessSurroundings()) for _ in range(2)]
 other_thread = ThreadPoolExecutor(1)
 
 
@@ -31,7 +29,7 @@ def with_own_limit():
 
 def loaded_during_a_call_with_a_size():
     settings.use_cores(CallCores(2))
-    settings.switch_program(lambda: first)
+    settings.switch_version(ProcessSurroundings)
     import numpy  # noqa: F401
 
     ctypes.CDLL(sys.argv[1])
@@ -51,17 +49,5 @@ def nested_in_a_functions_own_limit():
         assert counts() == {1}
 
 
-def set_by_one_program():
-    from threadpoolctl import threadpool_limits
-
-    threadpool_limits(2)
-    os.environ["OMP_NUM_THREADS"] = "2"
-    other_thread.submit(settings.switch_program, lambda: second).result()
-    assert other_thread.submit(counts).result() == counts() == {1}
-    settings.switch_program(lambda: first)
-    assert counts() == {2}
-
-
 loaded_during_a_call_with_a_size()
 nested_in_a_functions_own_limit()
-set_by_one_program()

@@ -1,0 +1,85 @@
+"""Runs a program's initializer, once in each of its processes: see `code/initializers.py`.
+
+The global variables that it assigns or changes belong to the process from then on, as in a pool. Neither a
+function that is loaded later nor a reset of the modules replaces them, and nested calls do not send them.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from ray_sched.code import contents
+from ray_sched.code.captured import CONSTANTS, Place, is_code, is_special
+from ray_sched.code.large_variables import LARGE_BYTES
+from ray_sched.errors import RaySchedError
+from ray_sched.executor.code.module_variables import ModuleVariables
+from ray_sched.executor.process.process_settings import ProgramSettings
+from ray_sched.runtime import nesting
+from ray_sched.runtime.remote_errors import describe, kind_of
+from ray_sched.serialization import own_modules, pickler, pickling, unpickling
+
+
+class Initializer:
+    def __init__(self, settings: ProgramSettings) -> None:
+        self._settings = settings
+        self._has_run = False
+        self._of_script: dict[str, Any] = {}
+        self._of_modules: dict[Place, Any] = {}
+
+    def run(self, pickled: bytes) -> None:
+        """Run the initializer, unless it has succeeded before. Raises RaySchedError if it fails."""
+        if self._has_run or not pickled:
+            return
+        version = unpickling.Version()
+        try:
+            with nesting.importing(), unpickling.loading(version):
+                initializer, arguments = unpickling.load(pickled)
+            sent = _script_variables(version)
+            before = {place: (value, _checksum(value)) for place, value in _module_variables().items()}
+            with nesting.initializing(), self._settings.importing():
+                initializer(*arguments)
+        except (Exception, SystemExit) as error:
+            text = describe(error).removeprefix(f"{kind_of(error)}: ")
+            raise RaySchedError(f"its program's initializer has raised {kind_of(error)}: {text}") from error
+        self._has_run = True
+        self._of_script = {
+            name: value
+            for name, value in _script_variables(version).items()
+            if name not in sent or sent[name] is not value or not (type(value) in CONSTANTS or is_code(value))
+        }
+        pickler.initialized.update(self._of_script)
+        modules = {place.module for place in before}
+        self._of_modules = {
+            place: value
+            for place, value in _module_variables().items()
+            if place.module in modules
+            and (place not in before or before[place][0] is not value or before[place][1] != _checksum(value))
+        }
+
+    def share_variables(self, version: unpickling.Version, modules: ModuleVariables) -> None:
+        """Give the initializer's variables to a function that was just loaded. Each has its own namespace."""
+        for namespace in version.namespaces.values() if self._of_script else ():
+            if pickling.is_script(namespace):
+                namespace.update(self._of_script)
+        modules.keep(self._of_modules)
+
+
+def _script_variables(version: unpickling.Version) -> dict[str, Any]:
+    namespaces = filter(pickling.is_script, version.namespaces.values())
+    return {name: value for each in namespaces for name, value in each.items() if not is_special(name)}
+
+
+def _module_variables() -> dict[Place, Any]:
+    """Return the data in the program's modules, and the name of each module."""
+    names = [name for name in sys.modules.copy() if name != "__main__" and own_modules.is_own(name)]
+    return {
+        Place(module, "", name): value
+        for module in names
+        for name, value in vars(sys.modules[module]).items()
+        if name == "__name__" or not (is_special(name) or is_code(value))
+    }
+
+
+def _checksum(value: Any) -> bytes:
+    return contents.checksum_of([value], max_buffer_bytes=LARGE_BYTES)
