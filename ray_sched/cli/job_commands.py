@@ -124,7 +124,7 @@ def cancel(ids: Sequence[str], host: str | None, keys: Path | None, **filters: A
     """Cancel calls or jobs, including running ones.
 
     Pass ids or filters. ID is a call's id (`future.id`), its idempotency key, or a program id from `ray-sched
-    status`, which selects all calls of that program. Cancelling a running call restarts its executor process.
+    status`, which selects all calls of that program. Cancelling a running call ends the process that runs it.
     The command exits with status 1 if no pending call matches.
     """
     _check_either(ids, filters)

@@ -297,7 +297,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
         Args:
             id: The call's id, as shown by `ray-sched status` and `Future.id`.
-            force: Terminate the function if it is running. This restarts its executor process.
+            force: Terminate the function if it is running. This ends the process that runs it.
             timeout_s: The request timeout in seconds. Default: the client's timeout.
             **filters: Instead of an id: cancel all jobs that match these filters. See `jobs`.
 

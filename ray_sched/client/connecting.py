@@ -98,6 +98,7 @@ def connect(
             assert client.submit(pow, 2, 10).result() == 1024
         ```
     """
+    initargs = tuple(initargs)
     environment = SentEnvironment(env, initializers.pickled(initializer, initargs))
     home = nesting.home
     if home is not None and host in (None, ports.endpoint(home.host, 0)[0]) and nesting.is_importing():
@@ -115,6 +116,8 @@ def connect(
     )  # fmt: skip
     client = Client(contact, timeout_s=timeout_s, shows_prints=prints, reopen=reconnect)
     client.environment = environment
+    if initializer is not None and (host or default_host()) in nesting.local_hosts:
+        initializer(*initargs)  # the executors of a local group are threads of this process
     return client
 
 

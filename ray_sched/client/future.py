@@ -234,7 +234,7 @@ class Future(CompactFuture[R], Generic[R]):
         """Cancel the call if it has not been dispatched to an executor.
 
         Args:
-            force: Terminate the function if it is running. This restarts its executor process.
+            force: Terminate the function if it is running. This ends the process that runs it.
 
         Returns:
             True if the call is cancelled. `result` then raises `concurrent.futures.CancelledError`.

@@ -226,7 +226,7 @@ class ExecutorConfig:
     load_timeout_s: float = setting(
         300.0,
         "The timeout for loading a function and its imports. After it, the pin is rejected and the "
-        "executor restarts.",
+        "process restarts.",
         minimum=0.1,
     )
     batch_size: int = setting(20, "The maximum batch size for a batching function.", minimum=1)

@@ -55,6 +55,16 @@ def test_functions_see_mocks_and_log_to_caplog(group: TestGroup, caplog: pytest.
 
 
 @pytest.mark.slow
+def test_an_initializer_runs_once_in_the_program(group: TestGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("INITIALIZED", "")
+
+    def initialize(mark):
+        os.environ["INITIALIZED"] += mark
+
+    with ray_sched.connect(initializer=initialize, initargs=iter("x")) as client:
+        assert client.submit(os.getenv, "INITIALIZED").result(WAIT_S) == "x"
+
+
 def test_breakpoints_and_tracers_reach_functions() -> None:
     traced, before = set(), threading.gettrace()
     threading.settrace(lambda frame, event, value: traced.add(frame.f_code))  # as coverage.py does

@@ -232,6 +232,19 @@ def test_no_executor_is_killed_while_the_kernel_frees_its_own_victim(
     assert innocent.returncode == -9
 
 
+def test_the_processes_of_an_executor_count_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory_guard, "_kernel_kills", lambda root: 0)
+    with ExitStack() as stack:
+        small, large, alone = (stack.enter_context(subprocess.Popen(["cat"], stdin=PIPE)) for _ in range(3))
+        sizes = {small.pid: 2 * GIB, large.pid: 3 * GIB, alone.pid: 4 * GIB}
+        monkeypatch.setattr(memory_guard, "private_bytes", lambda pid: sizes.get(pid, 0))
+        for pid, executor in zip(sizes, "aab", strict=True):
+            (tmp_path / f"{pid}.memory").write_text(f"{pid} {memory_guard._start_of(pid)} {executor}\n")
+        guard = Guard(str(tmp_path))
+        assert guard._end_largest(guard._executors(), FreeMemory(-1, 10 * GIB))
+    assert [each.returncode for each in (small, large, alone)] == [0, -9, 0]
+
+
 @pytest.fixture
 def limited() -> Iterator[list[str]]:
     with memory_limit(SIZE) as command:
