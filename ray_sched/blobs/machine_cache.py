@@ -209,6 +209,10 @@ class MachineCache:
     def _is_in_use(self, file: _File) -> bool:
         return file.path.startswith(self.path_of(CONSTANTS)) and shared_files.is_read(file.path)
 
+    def adopt_files(self) -> None:
+        """Let `expire` look for the files that a process has left, which can no longer remove them."""
+        self._may_expire = True
+
     def expire(self) -> None:
         """Remove unused constants, and links without a target. Executors call this periodically."""
         if not self._may_expire:

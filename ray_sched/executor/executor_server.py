@@ -136,8 +136,9 @@ class ExecutorServer:
         parts.reports.labels = self._labels
         if self._launcher is not None:
             of_actor = ActorParts(
-                parts.reports, parts.prints, parts.endings.runs, parts.post, self._on_stuck, self._on_release
-            )
+                parts.reports, parts.prints, parts.endings.runs, parts.blobs.cache,
+                parts.post, self._on_stuck, self._on_release,
+            )  # fmt: skip
             front = Front(parts, of_actor, self._launcher)
             parts.use_processes(front)
             if self._wanted is not None:

@@ -164,6 +164,31 @@ print(client.dag(lambda x: pid(pid(x)))(1).result())
     eventually(lambda: not is_alive(pid))
 
 
+def test_a_pin_that_crashes_each_new_process_is_given_up(program):
+    model = """
+import os
+with open("imports", "a") as imports:
+    imports.write("x")
+if os.path.exists("broken"):
+    os._exit(1)
+def crash(library):
+    open("broken", "w").close()
+    os._exit(1)
+"""
+    script = """
+import os, time, model
+client.register(model.crash, "crash")
+client.register_dag("crashes", ["crash"])
+print(type(client.call_dag("crashes").exception()).__name__)
+time.sleep(3)
+client.delete_dag("crashes")
+print(os.path.getsize("imports"))
+"""
+    program.write({"model.py": model})
+    error, imports = output(program, script).split()
+    assert error == "ExecutorDiedError" and int(imports) < 15
+
+
 def test_a_forced_cancellation_ends_a_function_that_holds_the_gil(program):
     script = """
 import os, pathlib, time

@@ -11,9 +11,10 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from ray_sched.blobs.machine_cache import MachineCache
 from ray_sched.core.catalog.process_keys import CLOUDBURST, RELEASE, is_valid, split_level
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
-from ray_sched.core.runs.events import DepartArrived, Event, Tick
+from ray_sched.core.runs.events import DepartArrived, Event, Tick, UnpinArrived
 from ray_sched.core.runs.load import Utilization
 from ray_sched.core.runs.run_log import FinishedRun, RunLog
 from ray_sched.errors import BadMessageError
@@ -60,6 +61,7 @@ class ActorParts(NamedTuple):
     reports: Reports
     prints: Prints
     runs: RunLog
+    cache: MachineCache
     post: Callable[[Event], None]
     on_stuck: Callable[[], None]
     on_release: Callable[[ReleaseLoad], None]
@@ -79,7 +81,13 @@ class Front:
         silent_s = base.config.scheduler.silent_call_timeout_s
         self._pool = ProcessPool(launcher.forks, self._make_spec, self._journal_of, events, silent_s)
         period_s = base.config.constants.reload_period_s
-        self.pins: Pins = Pins(self._pool, base.kvs, period_s, is_release=is_release(base.kind))
+        self.pins: Pins = Pins(
+            self._pool,
+            base.kvs,
+            period_s,
+            lambda name: parts.post(UnpinArrived(name)),
+            is_release=is_release(base.kind),
+        )
         self.is_loading = is_release(base.kind)
         """Whether the process of the executor's release has yet to report that it is loaded."""
         self._wanted: tuple[tuple[str, ...], bool] | None = None
@@ -202,6 +210,7 @@ class Front:
 
     def _on_exit(self, process: Process) -> None:
         self._exited_at = time.monotonic()
+        self._parts.cache.adopt_files()
         with self._merging:
             self._counts_of_exited.update(process.counts)
             process.counts = {}

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Final, NamedTuple
 
 from ray_sched.core.bounded_dict import BoundedDict
@@ -34,9 +36,19 @@ class Pins:
 
     Args:
         max_age_s: How long the key of a function is used without a look at the store.
+        on_lost: Gets the name of a pin that a new process cannot load.
     """
 
-    def __init__(self, pool: ProcessPool, kvs: KvsClient, max_age_s: float, *, is_release: bool) -> None:
+    def __init__(
+        self,
+        pool: ProcessPool,
+        kvs: KvsClient,
+        max_age_s: float,
+        on_lost: Callable[[str], None],
+        *,
+        is_release: bool,
+    ) -> None:
+        self._on_lost = on_lost
         self._pool = pool
         self._kvs = kvs
         self._max_age_s = max_age_s
@@ -99,7 +111,17 @@ class Pins:
         """Give a new process the pins of its predecessor."""
         for name, pin in self._pins.copy().items():
             if pin.key == process.key:
-                self._pool.ask(process, "pin", name, pin.batching, "")
+                self._pin_again(process, name, pin.batching, "")
+
+    def _pin_again(self, process: Process, name: str, batching: bool, request: str) -> None:
+        """Load a pin in another process. If that fails, give it up: it may crash each successor, too."""
+
+        def on_answer(answer: Future[tuple[cb.CloudburstError, str] | None]) -> None:
+            error, _ = answer.result() or (cb.EXECUTION_ERROR, LOAD_CRASHED)
+            if error and self._pins.pop(name, None) is not None:
+                self._on_lost(name)
+
+        self._pool.ask(process, "pin", name, batching, request).add_done_callback(on_answer)
 
     def follow_registrations(self) -> None:
         """Move the pins of functions that another program has registered since."""
@@ -110,4 +132,4 @@ class Pins:
                     self.unpin(name)
                     self._pins[name] = _Pin(key, pin.batching, keeps_state)
                     if (process := self._pool.processes.get(key)) is not None:
-                        self._pool.ask(process, "pin", name, pin.batching, MOVED_PIN)
+                        self._pin_again(process, name, pin.batching, MOVED_PIN)
