@@ -20,7 +20,7 @@ SINGLE_USERS = {
     "code/process_objects.py": {"_inst", "_rand"},  # random, numpy
     "executor/code/release_finder.py": {"_frozen_importlib_external", "_NamespaceLoader"},  # importlib
     "executor/process/child_scripts.py": {"_extra_reducers"},  # multiprocessing
-    "executor/process/environment.py": {"_Environ", "_collections_abc", "_data", "_initializing"},  # os
+    "executor/process/environment.py": {"_Environ", "_collections_abc"},  # os
     "executor/process/leftovers.py": {
         "_cleanup",  # subprocess
         "_executor",  # loky

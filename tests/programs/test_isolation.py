@@ -120,36 +120,7 @@ with ray_sched.connect(**options) as client:
 
 
 def test_the_variables_and_hooks_of_an_initializer_last_as_long_as_its_process(program):
-    script = """
-import atexit, sqlite3, pathlib, ray_sched, model
-connection, seen = None, 0
-def initialize():
-    global connection
-    connection = sqlite3.connect(":memory:", check_same_thread=False)
-    model.load()
-    atexit.register(pathlib.Path("hook").touch)
-def look():
-    return connection.execute("select 1").fetchone(), model.weights, model.names, model.scale
-def count():
-    global seen
-    seen += 1
-    return look()
-def nested():
-    return ray_sched.connect().submit(look).result()
-with ray_sched.connect(initializer=initialize) as client:
-    for model.scale in 1, 2:
-        for function in count, look, nested, count:
-            found = client.function(function, affinity="one")().result()
-            assert found == ((1,), "loaded", ["a"], model.scale), (function, found)
-"""
-    module = """
-weights, names, scale = None, [], 0
-def load():
-    global weights
-    weights = "loaded"
-    names.append("a")
-"""
-    program.write({"main.py": script, "model.py": module})
+    program.copy(SCRIPTS / "isolation" / "initialized")
     program.run()
     eventually((program.folder / "hook").exists)
 
