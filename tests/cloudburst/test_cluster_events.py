@@ -123,7 +123,7 @@ def test_executors_that_have_run_one_shot_calls_are_restarted_for_pins(
     cluster.assert_only_results([*calls, call_dag(client, 1)])
     restarted = sum(each.starts > 1 for each in schedulers.executors)
     # Under a backlog, a restart may come too late for its pin, and the third executor is tried.
-    assert restarted == 2 if is_idle else restarted >= 2
+    assert restarted in ((2,) if is_idle else (2, 3))
 
 
 # --- generated events ---

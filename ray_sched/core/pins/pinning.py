@@ -187,7 +187,7 @@ class Pinning:
         self._returning: dict[Address, float] = {}
         """Executors that restart, and until when pins wait for them."""
         self._restarting: dict[Address, tuple[str, float]] = {}
-        """Executors that restart to forget their one-shot calls, each with its kind and a deadline."""
+        """Executors that restart to forget one-shot calls, until they are back: their kind and deadline."""
         self._last_tick: float | None = None
 
     def held(self) -> list[Pin]:
@@ -418,7 +418,8 @@ class Pinning:
     # --- what happens to executors ---
 
     def on_status(self, address: Address, functions: tuple[str, ...], now: float) -> list[Effect]:
-        self._returning.pop(address, None)
+        if self._returning.pop(address, None):
+            self._restarting.pop(address, None)
         self._recalled.pop(address, None)
         # The table keeps a function for a while if the status may be older than the pin.
         known = self._executors.executors[address].functions
@@ -444,9 +445,8 @@ class Pinning:
             has_unpins = address in self._restarting or any(pin.unpins for pin in self._pins.of(address))
             was_unpinned = restarts and has_unpins
             self._returning.setdefault(address, now + (RESTART_S if was_unpinned else RETURN_S))
-        if self._restarting.pop(address, None) and returns:
-            for wanted in self._pins.of(WANTED):
-                wanted.tried -= {address}
+        else:
+            self._restarting.pop(address, None)
         self._recalled.pop(address, None)
         self._pins.named.discard(address)
         for pin in self._pins.of(address):
@@ -454,6 +454,9 @@ class Pinning:
             self._replace(pin, now, came_from=address if restarts else NOWHERE)
             if pin.state not in (LOST, ENDED):
                 self._leftovers.lose(pin, now, "is gone")
+        if address in self._restarting:
+            for wanted in self._pins.of(WANTED):
+                wanted.tried -= {address}
         return self._advance(now)
 
     def on_actor(self, address: Address) -> None:

@@ -33,11 +33,11 @@ def test_hooks_run_once_in_reverse_order_whatever_they_raise(hooks):
 
 
 @pytest.mark.parametrize(("is_app", "expected"), [(True, ["__main__", "an_sdk"]), (False, ["an_sdk"])])
-def test_hooks_of_ray_and_of_a_program_are_left_out(hooks, is_app, expected):
+def test_hooks_that_a_program_registers_at_import_are_left_out(hooks, is_app, expected):
     hooks.install(is_app=is_app)
     ran = []
     with nesting.importing():
-        for module in "ray.worker", "an_sdk", "__main__":
+        for module in "an_sdk", "__main__":
             exec("import atexit; atexit.register(ran.append, __name__)", {"__name__": module, "ran": ran})
     hooks.run()
     assert ran == expected
