@@ -455,8 +455,8 @@ class Pinning:
             if pin.state not in (LOST, ENDED):
                 self._leftovers.lose(pin, now, "is gone")
         if address in self._restarting:
-            for wanted in self._pins.of(WANTED):
-                wanted.tried -= {address}
+            for unplaced in self._pins.of(WANTED, SENT):
+                unplaced.tried -= {address}
         return self._advance(now)
 
     def on_actor(self, address: Address) -> None:

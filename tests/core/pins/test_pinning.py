@@ -522,6 +522,38 @@ def test_pins_return_to_an_executor_that_an_unpin_has_restarted() -> None:
     assert [each.address for each in cluster.status(restarted) if isinstance(each, SendPin)] == [restarted]
 
 
+@pytest.mark.parametrize("seed", range(20))
+def test_no_more_executors_restart_than_pins_need_in_any_order_of_events(seed: int) -> None:
+    """Each executor has run a one-shot call, so it rejects pins until an unpin has restarted it."""
+    c, rng = Cluster(A, B, C), random.Random(seed)
+    for executor in c.table.executors.values():
+        executor.booked_for = "one-shot"
+    inboxes: dict[Address, list[Effect]] = {A: [], B: [], C: []}
+    restarted, absent = set(), set()
+    effects = c.create("dag", "f", "g")
+    while not any(isinstance(each, PinsDone) for each in effects):
+        for each in effects:
+            if isinstance(each, SendPin | SendUnpin):
+                inboxes[each.address].append(each)
+        address = rng.choice([each for each in inboxes if inboxes[each] or each in absent])
+        if address in absent:
+            absent.remove(address)
+            inboxes[address].clear()
+            effects = c.status(address)
+        elif isinstance(message := inboxes[address].pop(0), SendPin):
+            effects = c.pinning.on_answer(address in restarted, "", c.now)
+            effects += c.status(address, *([message.function] if address in restarted else []))
+        elif message.function == "one-shot":
+            restarted.add(address)
+            absent.add(address)
+            c.table.died(address)
+            effects = c.pinning.on_gone(address, c.now, returns=True)
+        else:
+            effects = c.status(address)
+    assert not finished(effects).reason
+    assert len(restarted | {each for each in inboxes if SendUnpin(each, "one-shot") in inboxes[each]}) == 2
+
+
 def test_pins_move_if_their_executor_does_not_come_back() -> None:
     cluster, restarted = with_a_restart_after_an_unpin()
     assert pins_within(cluster, RESTART_S + 1) == [A if restarted == B else B]
