@@ -176,30 +176,8 @@ print(client.function(abs, lock="gil")(-1).result())
 
 
 def test_a_function_handles_signals_and_cleans_up_after_its_time_limit(program):
-    script = """
-import atexit, os, signal, time
-from pathlib import Path
-def alarmed():
-    caught = []
-    signal.signal(signal.SIGALRM, lambda number, frame: caught.append(number))
-    signal.setitimer(signal.ITIMER_REAL, 0.01)
-    time.sleep(0.2)
-    return caught == [signal.SIGALRM]
-def slow():
-    atexit.register(Path("hook").touch)
-    try:
-        time.sleep(600)
-    finally:
-        Path("finally").touch()
-def waiting():
-    try:
-        ray_sched.connect().submit(time.sleep, 3).result()
-    finally:
-        Path("finally of a wait").touch()
-print(client.function(alarmed, time_limit_s=60)().result())
-print(*{type(client.function(f, time_limit_s=1)().exception()).__name__ for f in (slow, waiting)})
-"""
-    assert output(program, script).split() == ["True", "TimeLimitError"]
+    program.copy(SCRIPTS / "isolation" / "signals.py")
+    assert program.run().split() == ["True", "TimeLimitError"]
     eventually(
         lambda: all((program.folder / name).exists() for name in ("finally", "hook", "finally of a wait"))
     )
