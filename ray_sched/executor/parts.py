@@ -109,7 +109,9 @@ class Components(ExecutorBase):
             self.context.destroy(0)
             raise
         has_ended = self.unfinished.was_there
-        self._next_entry = max(self.unfinished.all(), default=0) + 1
+        self.previous_calls = self.unfinished.all()
+        """Those of the previous process. New calls may arrive before these are answered."""
+        self._next_entry = max(self.previous_calls, default=0) + 1
         on_channel = self.receiver.add_channel
         self.reports: Reports
         if actor is None:
@@ -131,7 +133,8 @@ class Components(ExecutorBase):
             self.previous_end = previous_process.take_over(self._guarded_path, self._guarded_name).outcome()
             self.prints.capture()
         self.reports.has_processes = has_processes
-        self.recovered = self.reports.begin(self.previous_end, has_ended=has_ended)
+        self.recovered = self.reports.begin(self.previous_end, has_ended=has_ended) + len(self.previous_calls)
+        """How many calls the previous process has left unfinished."""
         self.reports.running = not is_release(kind)  # it gets no calls until the release is loaded
         self.cloudburst_answers = CloudburstAnswers(self, self.reports, self.unfinished)
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from ray_sched.errors import ExecutionError, ExecutorDiedError
+from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.executor.process import memory_guard
 from ray_sched.executor.process.previous_process import STATE_MEMORY
 from ray_sched.runtime.remote_errors import error_of
@@ -210,3 +211,15 @@ def test_a_thread_that_a_function_starts_may_exit(bench: Bench) -> None:
     bench.register("start", start)
     bench.start()
     assert bench.result(bench.call("start")) == "on"
+
+
+def test_a_call_that_arrives_during_the_start_is_not_one_of_the_previous_process(bench: Bench) -> None:
+    bench.register("increment", lambda _, x: x + 1)
+    executor = ExecutorServer(bench.config, 0)
+    executor.open()
+    bench.executors.append(executor)
+    key = bench.call("increment", 1)
+    eventually(executor.parts.unfinished.all, "the I/O thread receives the call")
+    threading.Thread(target=executor.run_in_this_thread, daemon=True).start()
+    assert bench.result(key) == 2
+    assert executor.counts()["recovered"] == 0

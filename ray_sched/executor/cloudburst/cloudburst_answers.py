@@ -14,6 +14,7 @@ import logging
 import random
 import time
 from collections import deque
+from collections.abc import Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Any, Final
 
@@ -192,21 +193,18 @@ class CloudburstAnswers:
         else:
             self._store_fallback(to, failure(fail.reason), fail.entry)
 
-    def executor_died(self, died: pb.Outcome) -> int:
-        """Send this error for each call in the file, which this executor's process could not finish, and
-        return their number.
+    def executor_died(self, unfinished: Mapping[int, Destination], died: pb.Outcome) -> None:
+        """Send this error for calls in the file, which this executor's process could not finish.
 
         The result may be stored nevertheless: by that process, or by another executor if the DAG has
         branches.
         """
-        unfinished = self._journal.all()
         for entry, to in unfinished.items():
             self._history.result(to, "the previous process did not finish this call: {}", died.error)
             if to.address and not to.speculative:
                 self._send(to, died.value, entry)
             else:
                 self._store_fallback(to, died.value, entry)
-        return len(unfinished)
 
     def _store_fallback(self, to: Destination, value: bytes, entry: int) -> None:
         """Store an error that does not replace a result."""

@@ -90,7 +90,7 @@ class RunThread:
 
     def __init__(self, parts: Components, on_departed: Callable[[], None]) -> None:
         self.running = parts.stack
-        self.counts = {"dropped": 0, "expired": 0, "recovered": 0}
+        self.counts = {"dropped": 0, "expired": 0, "recovered": parts.recovered}
         self.last_work = time.monotonic()
         self.busy_since: float | None = time.monotonic()
         """Since when no thread has received messages; None if one does."""
@@ -141,7 +141,7 @@ class RunThread:
             if not self.is_abandoned:
                 self._receiver.finish()  # the I/O thread must not take a call after the last answers
                 parts.reports.end_all(DIED)
-                parts.cloudburst_answers.executor_died(DIED)
+                parts.cloudburst_answers.executor_died(parts.unfinished.all(), DIED)
                 parts.cloudburst_answers.finish_writes(parts.config.kvs.timeout_s)
                 parts.close()
             parts.close_sockets()
@@ -149,9 +149,7 @@ class RunThread:
     def _answer_previous_calls(self) -> None:
         """Report what became of the calls of the previous process."""
         parts = self._parts
-        self.counts["recovered"] = parts.recovered + parts.cloudburst_answers.executor_died(
-            parts.previous_end
-        )
+        parts.cloudburst_answers.executor_died(parts.previous_calls, parts.previous_end)
         self._reports.status()
 
     def _load_release(self, release: LoadedRelease | LoadedNamelessRelease) -> None:
