@@ -6,11 +6,14 @@ import contextlib
 import math
 import threading
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.config.cores import usable_cores
 from ray_sched.core.calls.destination import Destination
+from ray_sched.core.catalog.process_keys import split_level
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.runs.events import Event
 from ray_sched.core.runs.run_queue import ExecutorQueue
@@ -28,6 +31,7 @@ from ray_sched.executor.io.program_notices import ProgramNotices
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.pool.front import Front
+from ray_sched.executor.pool.own_functions import read_own
 from ray_sched.executor.pool.process_reports import Actor, ProcessReports
 from ray_sched.executor.process import alarm, leftovers, memory_guard, previous_process
 from ray_sched.executor.process.call_settings import CallSettings
@@ -48,6 +52,7 @@ from ray_sched.journal.journal_file import Journal
 from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import make_again, runtime_folder
 from ray_sched.kvs.change_counters import ChangeCounters
+from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -162,7 +167,10 @@ class Components(ExecutorBase):
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.settings = CallSettings(owns_process=owns_process, local_home=self._home if is_local else None)
         self.programs = LoadedPrograms(folder, self._stored_program, self.settings) if owns_process else None
-        self.functions = Functions(code.read, self.library, self.programs, CloudburstLibrary(self.library))
+        read: Callable[[str], Lattice | None] = code.read
+        if actor is not None and release is None:
+            read = partial(read_own, code.read, self.kvs, split_level(self.key)[0])
+        self.functions = Functions(read, self.library, self.programs, CloudburstLibrary(self.library))
         self.notices = ProgramNotices(self.reports, self.programs, self.functions)
         self.prints.source_at = self.functions.source_at
         self.functions.on_stateless = self.reports.set_stateless

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from ray_sched.basics.sleeping import sleep
 from ray_sched.core.calls.destination import Destination
+from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE, TRIGGER, function_call
 from ray_sched.core.runs.events import Fail, TriggerArrived
 from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunRequest, Sink
 from ray_sched.errors import (
@@ -85,6 +86,17 @@ class CloudburstAnswers:
                 outcome = pb.Outcome(value=failure(str(error)))
         self._deliver(request.answer_to, outcome, request.entry, is_temporary)
         return True
+
+    def hand_back(self, request: CloudburstRequest, key: str) -> None:
+        """Leave a call that has not started to the executor's process with this key."""
+        if isinstance(request, DagRequest):
+            triggers = [(TRIGGER, trigger.SerializeToString()) for trigger in request.triggers]
+            messages = [(SCHEDULE, request.schedule.SerializeToString()), *triggers]
+        else:
+            messages = [(CALL, function_call(request.header, request.answer_to.key, request.raw_arguments))]
+        self._history.request(request, "{} goes to the process of the program that has registered it")
+        self._reports.misplaced(request.function, key, messages)
+        self._journal.remove(request.entry)
 
     def store_result(self, request: RunRequest, value: bytes) -> None:
         """Store the result of a chain, and then end its run. If the write fails, the Ingress repeats it."""

@@ -165,6 +165,9 @@ class Reports:
     def recycles(self) -> None:
         """Note that this process leaves, because it has reached a limit of its app."""
 
+    def misplaced(self, function: str, key: str, messages: Sequence[tuple[str, bytes]]) -> None:
+        """Pass a call on to another process: see `ToActor.MISPLACED`. Only a program's process does that."""
+
     def set_stateless(self, stateless: dict[str, int]) -> None:
         """Set `ThreadStatus.stateless` for the next status."""
         self._stateless = stateless

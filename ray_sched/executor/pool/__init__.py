@@ -17,6 +17,7 @@
 | `front` | in the actor: passes work on to the processes, and merges what they know |
 | `processes` | in the actor: starts and retires the processes |
 | `pins` | in the actor: finds the process for a pin, and for a message of Cloudburst's protocol |
+| `own_functions` | in a process: refuses the functions of other programs |
 | `program_process`, `process_reports` | the main function of a process; where its reports go |
 | `control` | the messages between the actor and a process |
 | `forks`, `fork_server`, `turn` | how a process starts; which process may run a function now |

@@ -40,6 +40,8 @@ class ToActor(Enum):
     """The process's id. It has its journal now."""
     TAKEN = auto()
     """The process has journalled the oldest `CLOUDBURST` message."""
+    MISPLACED = auto()
+    """A function of another process, the key of that process, and the `CLOUDBURST` messages of a call."""
     ANSWER = auto()
     """The number of a `QUESTION`, and its answer."""
     REPORT = auto()

@@ -193,6 +193,11 @@ class Front:
                 getattr(self._parts.reports, method)(*given)
             case ToActor.RELEASE if process.key == RELEASE:
                 self._follow_release(*arguments)
+            case ToActor.MISPLACED:
+                function, key, messages = arguments
+                self.pins.note_key(function, key)
+                for port, message in messages:
+                    self._pool.send_cloudburst(key, port, message)
             case ToActor.RECYCLE:
                 self._parts.post(DepartArrived())
             case ToActor.REMAINS:

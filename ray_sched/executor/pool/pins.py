@@ -9,15 +9,13 @@ from concurrent.futures import Future
 from typing import Final, NamedTuple
 
 from ray_sched.core.bounded_dict import BoundedDict
-from ray_sched.core.catalog.function_settings import NATIVE_FUNCTION
-from ray_sched.core.catalog.process_keys import CLOUDBURST, RELEASE, process_key
-from ray_sched.core.catalog.registry import is_named_by_content
+from ray_sched.core.catalog.process_keys import CLOUDBURST, RELEASE
 from ray_sched.core.runs.events import MOVED_PIN
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.pool.control import ToProcess
+from ray_sched.executor.pool.own_functions import read_key
 from ray_sched.executor.pool.processes import Process, ProcessPool
 from ray_sched.kvs.client import KvsClient
-from ray_sched.signatures.signature import SIGNATURES, traits_in
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 
@@ -58,25 +56,22 @@ class Pins:
         """The key of each function without a pin, and when it was read."""
 
     def key_of(self, function: str) -> str:
-        """Return the key of the process that gets a function's messages."""
+        """Return the key of the process that gets a function's messages. That process checks the key."""
         if (pin := self._pins.get(function)) is not None:
             return pin.key
         key, read_at = self._known.get(function) or (CLOUDBURST, -self._max_age_s)
         if time.monotonic() - read_at >= self._max_age_s:
             with contextlib.suppress(RaySchedError):  # the process reports that the store is away
                 key = self._read(function)[0]
-                self._known[function] = key, time.monotonic()
+                self.note_key(function, key)
         return key
+
+    def note_key(self, function: str, key: str) -> None:
+        self._known[function] = key, time.monotonic()
 
     def _read(self, function: str) -> tuple[str, bool]:
         """Return a function's key, and whether it keeps state. Raises an error of the store."""
-        if self._is_release:
-            return RELEASE, True
-        if is_named_by_content(function):
-            traits = NATIVE_FUNCTION
-        else:
-            traits = traits_in(self._kvs.get_bytes(SIGNATURES + function) or b"")
-        return process_key(function, traits), traits.keeps_state
+        return (RELEASE, True) if self._is_release else read_key(self._kvs, function)
 
     def has_state(self, key: str) -> bool:
         """Return whether a process has pins that keep state. Its successor can load all others again."""

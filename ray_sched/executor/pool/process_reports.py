@@ -64,6 +64,9 @@ class ProcessReports(Reports):
     def recycles(self) -> None:
         self._actor.send(ToActor.RECYCLE)
 
+    def misplaced(self, function: str, key: str, messages: Sequence[tuple[str, bytes]]) -> None:
+        self._actor.send(ToActor.MISPLACED, function, key, messages)
+
     def close(self, linger_ms: int) -> None:
         with self._lock:
             if self.outcomes.has_ended and not self._closed:

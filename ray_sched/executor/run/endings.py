@@ -30,6 +30,7 @@ from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.reports import Reports
+from ray_sched.executor.pool.own_functions import OtherProgramError
 from ray_sched.executor.run.argument_reader import NoInputError, NotSharedError
 from ray_sched.executor.run.failure_log import FailureLog, is_last_failure_of_job
 from ray_sched.executor.run.invocation import (
@@ -110,6 +111,9 @@ class Endings:
         error = NO_ERROR
         try:
             if type(result) is Failed:
+                if isinstance(result.error, OtherProgramError) and isinstance(request, CloudburstRequest):
+                    self._cloudburst_answers.hand_back(request, result.error.key)
+                    return True
                 raise result.error.with_traceback(result.traceback)
             outcome = self._outcome(request, result, call_s >= LONG_CALL_S or request.header.is_long)
             self._history.add((time.monotonic(), request.names, "{} is done", (request.function,)))

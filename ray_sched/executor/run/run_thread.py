@@ -47,6 +47,7 @@ from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.code.script_module import check_overlap
 from ray_sched.executor.parts import DIED, Components
+from ray_sched.executor.pool.own_functions import OtherProgramError
 from ray_sched.executor.pool.turn import TurnLock
 from ray_sched.executor.process import call_changes, leftovers
 from ray_sched.executor.run.block_runner import BlockRunner
@@ -531,6 +532,8 @@ class RunThread:
                 self._parts.functions.pin(name, keeps_state=load.pin.request == MOVED_PIN)
         except FunctionNotFoundError:
             error = cb.FUNC_NOT_FOUND
+        except OtherProgramError:
+            pass  # the actor keeps the pin, and moves it
         except RaySchedError as failure:
             logger.warning("a function cannot be pinned", extra=fields(function=name, error=kind_of(failure)))
             error, reason = cb.EXECUTION_ERROR, failure.summary if isinstance(failure, LoadError) else ""
@@ -539,9 +542,14 @@ class RunThread:
         self._handle(Loaded(load.pin, error, reason))
 
     def _reload(self, names: tuple[str, ...]) -> None:
+        if self.running.of_this_thread() is not None:  # the load would count as work for its call
+            self._parts.functions.check_at_next_call(names)
+            return
         for name in names:
             try:
                 self._parts.functions.reload(name)
+            except OtherProgramError:
+                pass  # the actor moves the pin
             except RaySchedError as error:
                 logger.warning(
                     "a function could not be reloaded, and keeps its previous version",
