@@ -12,6 +12,8 @@
 | the actor | The kernel kills its processes. The next actor starts a successor for each journal. |
 | the fork server | The processes go on. The next start of a process starts another server. |
 
+A successor starts at once. It starts with a backoff if its predecessors keep dying without a call.
+
 | module | content |
 | --- | --- |
 | `front` | in the actor: passes work on to the processes, and merges what they know |

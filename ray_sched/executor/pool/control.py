@@ -37,7 +37,7 @@ class ToProcess(Enum):
 
 class ToActor(Enum):
     STARTED = auto()
-    """The process's id. It has its journal now."""
+    """The process's id, and whether its predecessor has left calls unfinished. It has its journal now."""
     TAKEN = auto()
     """The process has journalled the oldest `CLOUDBURST` message."""
     MISPLACED = auto()

@@ -226,6 +226,7 @@ class Front:
         self._parts.post(Tick())  # a departing executor waits for this
 
     def _keep(self, process: Process, remains: Remains) -> None:
+        process.has_announced_exit = True
         process.is_orderly = remains.is_orderly
         self._add_runs(process, remains.runs)
         self._parts.prints.keep(remains.prints)

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ray_sched.code.import_log import working_directory
+from ray_sched.core.backoff import Backoff
 from ray_sched.core.catalog.process_keys import RELEASE, is_valid, split_level
 from ray_sched.executor.pool.control import ControlChannel, ProcessSpec, ToActor, ToProcess
 from ray_sched.executor.pool.forks import ForkServer
@@ -39,7 +40,10 @@ ANSWER_S: Final = 0.5
 """How long to wait for an answer. A process cannot answer while a function holds the GIL."""
 CANCELLED_S: Final = 3.0
 MAX_FAILED_STARTS: Final = 3
-START_BACKOFF_S: Final = 0.2
+RESTART_BACKOFF: Final = Backoff(0.2, 5.0)
+"""The delay of a successor if processes keep dying by themselves, or do not start."""
+STABLE_S: Final = 10.0
+"""The death of an older process is not early."""
 _OF_RAYS_WORKERS: Final = "RAY_JOB_ID", "RAY_RAYLET_PID"
 """A function that uses Ray is a driver, which must not have these."""
 
@@ -53,6 +57,18 @@ class Launcher(NamedTuple):
     """Variables for the processes, in addition to those of the actor."""
 
 
+class Failures(NamedTuple):
+    """What has happened in a row to the processes with one key."""
+
+    deaths: int = 0
+    """The early deaths that no call explains, including the `starts`."""
+    starts: int = 0
+    """The starts that have failed."""
+
+
+NO_FAILURES: Final = Failures()
+
+
 class Process:
     """One process, from the request for its start to its exit."""
 
@@ -62,6 +78,10 @@ class Process:
         self.lifeline = lifeline
         self.pid = 0
         """0 until it has started."""
+        self.created_at = time.monotonic()
+        self.failures = NO_FAILURES
+        """Those of its predecessors."""
+        self.has_announced_exit = False
         self.is_leaving = False
         """Whether it was retired. Then its successor gets the messages of Cloudburst's protocol."""
         self.is_orderly = False
@@ -123,8 +143,7 @@ class ProcessPool:
         self._turn = tempfile.TemporaryFile()  # noqa: SIM115  # see `turn.py`
         self._lock = threading.RLock()
         self._numbers = itertools.count(1)
-        self._failed_starts = 0
-        self._is_stopped = False
+        self._stopped = threading.Event()
         self._retirements: set[str] = set()
         self._check_now = threading.Event()
 
@@ -142,9 +161,9 @@ class ProcessPool:
     def process_for(self, key: str) -> Process | None:
         """Return the process with a key, and start it if there is none. Return None after `stop`."""
         with self._lock:
-            if self._is_stopped:
+            if self._stopped.is_set():
                 return None
-            return self.processes.get(key) or self._start(key, follows_crash=False)
+            return self.processes.get(key) or self._start(key, NO_FAILURES, follows_crash=False)
 
     def send_cloudburst(self, key: str, port: str, message: bytes) -> None:
         """Send a message of Cloudburst's protocol. It is sent again if the process exits without it."""
@@ -194,10 +213,11 @@ class ProcessPool:
 
     # --- the life of a process ---
 
-    def _start(self, key: str, *, follows_crash: bool) -> Process:
+    def _start(self, key: str, failures: Failures, *, follows_crash: bool) -> Process:
         own_end, other_end = socket.socketpair()
         lifeline_end, lifeline = os.pipe()
         process = self.processes[key] = Process(key, ControlChannel(own_end), lifeline)
+        process.failures = failures
         process.channel.send(self._make_spec(key, follows_crash))
         self._events.on_created(process)
         try:
@@ -224,8 +244,9 @@ class ProcessPool:
     def _handle(self, process: Process, kind: ToActor, *arguments: Any) -> None:
         match kind:
             case ToActor.STARTED:
-                [process.pid] = arguments
-                self._failed_starts = 0
+                process.pid, has_recovered_calls = arguments
+                if has_recovered_calls:  # one of them may have caused the crash
+                    process.failures = NO_FAILURES
             case ToActor.TAKEN:
                 process.untaken.popleft()
             case ToActor.ANSWER:
@@ -237,9 +258,9 @@ class ProcessPool:
 
     def _on_exit(self, process: Process) -> None:
         _kill(process)
-        if not process.pid:
-            self._failed_starts += 1
-            time.sleep(START_BACKOFF_S)
+        failures = _failures_after(process)
+        if failures.starts or failures.deaths > 1:
+            self._stopped.wait(RESTART_BACKOFF.delay_s(failures.starts or failures.deaths - 1))
         with self._lock:
             del self.processes[process.key]
             process.exited.set()
@@ -247,14 +268,14 @@ class ProcessPool:
             os.close(process.lifeline)
             for answer in process.questions.values():
                 answer.set_result(None)
-            if self._is_stopped:
+            if self._stopped.is_set():
                 return
-            if self._failed_starts >= MAX_FAILED_STARTS:
+            if failures.starts >= MAX_FAILED_STARTS:
                 self._events.on_failed()
                 return
             self._events.on_exit(process)
             if not process.is_orderly or self._journal_of(process.key).exists():
-                self._start(process.key, follows_crash=bool(process.pid))
+                self._start(process.key, failures, follows_crash=bool(process.pid))
             for port, message in process.untaken:
                 self.send_cloudburst(process.key, port, message)
 
@@ -274,7 +295,7 @@ class ProcessPool:
             self.ask(process, "activity")
 
     def _keep_retiring(self) -> None:
-        while not self._is_stopped:
+        while not self._stopped.is_set():
             self._check_now.wait(CHECK_S)
             self._check_now.clear()
             for each in self.all():
@@ -315,7 +336,7 @@ class ProcessPool:
     def stop(self, timeout_s: float) -> None:
         """Let all processes answer their calls and exit. Kill those that take longer than `timeout_s`."""
         with self._lock:
-            self._is_stopped = True
+            self._stopped.set()
             processes = self.all()
         self._check_now.set()
         self.send_to_all(ToProcess.STOP)
@@ -336,6 +357,16 @@ def surplus(idle_s: Mapping[Process, float]) -> Iterable[Process]:
             limit_s = min(limit_s, LEVEL_IDLE_S)
         if idle_s[process] >= limit_s:
             yield process
+
+
+def _failures_after(process: Process) -> Failures:
+    """Return the series that a process's exit continues or ends."""
+    deaths, starts = process.failures
+    if not process.pid:
+        return Failures(deaths + 1, starts + 1)
+    if process.has_announced_exit or time.monotonic() - process.created_at >= STABLE_S:
+        return NO_FAILURES
+    return Failures(deaths + 1)
 
 
 def _kill(process: Process) -> None:

@@ -121,7 +121,7 @@ class ProgramProcess:
         ray_in_functions.connect_at_import()
         event_loop.create_loops_on_demand()
         interrupts.install()
-        self._tell(ToActor.STARTED, os.getpid())
+        self._tell(ToActor.STARTED, os.getpid(), bool(server.parts.recovered))
         threading.Thread(target=self._follow, args=(messages,), name="executor-control", daemon=True).start()
         server.load_release()
         server.run_in_this_thread()
