@@ -57,7 +57,7 @@ class Launcher(NamedTuple):
     """Variables for the processes, in addition to those of the actor."""
 
 
-class Failures(NamedTuple):
+class FailureSeries(NamedTuple):
     """What has happened in a row to the processes with one key."""
 
     deaths: int = 0
@@ -66,7 +66,7 @@ class Failures(NamedTuple):
     """The starts that have failed."""
 
 
-NO_FAILURES: Final = Failures()
+NO_FAILURES: Final = FailureSeries()
 
 
 class Process:
@@ -213,7 +213,7 @@ class ProcessPool:
 
     # --- the life of a process ---
 
-    def _start(self, key: str, failures: Failures, *, follows_crash: bool) -> Process:
+    def _start(self, key: str, failures: FailureSeries, *, follows_crash: bool) -> Process:
         own_end, other_end = socket.socketpair()
         lifeline_end, lifeline = os.pipe()
         process = self.processes[key] = Process(key, ControlChannel(own_end), lifeline)
@@ -359,14 +359,14 @@ def surplus(idle_s: Mapping[Process, float]) -> Iterable[Process]:
             yield process
 
 
-def _failures_after(process: Process) -> Failures:
+def _failures_after(process: Process) -> FailureSeries:
     """Return the series that a process's exit continues or ends."""
     deaths, starts = process.failures
     if not process.pid:
-        return Failures(deaths + 1, starts + 1)
+        return FailureSeries(deaths + 1, starts + 1)
     if process.has_announced_exit or time.monotonic() - process.created_at >= STABLE_S:
         return NO_FAILURES
-    return Failures(deaths + 1)
+    return FailureSeries(deaths + 1)
 
 
 def _kill(process: Process) -> None:
