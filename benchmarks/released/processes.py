@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.groups.starts import SETTLE_S, memory_mb
-from benchmarks.released.commits import ROOT, in_turns, next_figure, releases
+from benchmarks.released.commits import ROOT, in_turns, next_figure, releases, report
 
 SHARES_S: Final = 10.0
 GROUP: Final = """
@@ -48,7 +48,10 @@ client.submit(abs, -1).result()
 print(1e3 * (time.monotonic() - began))
 both(), time.sleep(3)
 """,
-    "Cloudburst's DAG call, ms": """
+}
+BURSTS: Final = 50
+"""For each round. The speed of a shared machine changes within a second, so the versions take short turns."""
+DAG_CALLS: Final = """
 from ray_sched.cloudburst import CloudburstConnection
 old = CloudburstConnection(sys.argv[1], "127.0.0.1", local=True)
 old.register(lambda _, x: x + 1, "increment"), old.register(lambda _, x: x * x, "square")
@@ -57,10 +60,10 @@ def call():
     began = time.monotonic()
     assert old.call_dag("both", {"increment": [2]}, direct_response=True) == 9
     return 1e3 * (time.monotonic() - began)
-print(statistics.median([call() for _ in range(1000)]))
+for _ in sys.stdin:
+    print(statistics.median([call() for _ in range(20)]), flush=True)
 old.delete_dag("both")
-""",
-}
+"""
 BACKLOG: Final = """
 run_s, begins_at, ends_at = map(float, sys.argv[2:])
 def work():
@@ -133,6 +136,24 @@ def compare(what: str, versions: Sequence[Path], rounds: int, measure: Callable[
     print(f"{what:<40}{before:>8.4g}, now {now:>8.4g}   {now / before:.2f} times", flush=True)
 
 
+def compare_dag_calls(hosts: Mapping[Path, str], rounds: int) -> None:
+    """Compare the DAG calls of a Cloudburst client. Each round has new programs, which call in turns."""
+
+    def burst_ms(program: subprocess.Popen[str]) -> float:
+        print(file=program.stdin, flush=True)
+        return next_figure(program)
+
+    versions, pairs = [*hosts], []
+    for _ in range(rounds):
+        with ExitStack() as stack:
+            programs = {
+                each: stack.enter_context(script(each, CONNECT + DAG_CALLS, hosts[each])) for each in versions
+            }
+            for order in in_turns(versions, BURSTS):
+                pairs.append({each: burst_ms(programs[each]) for each in order})
+    report("Cloudburst's DAG call, ms", pairs, versions[0])
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.released.processes", description=__doc__)
     commits = releases()
@@ -151,6 +172,7 @@ def main() -> None:
             time.sleep(SETTLE_S)
             for what, text in PROGRAMS.items():
                 compare(what, versions, options.rounds, partial(figure, text=text, hosts=hosts))
+            compare_dag_calls(hosts, options.rounds)
             for name, version in zip((options.version, "now"), versions, strict=True):
                 print(f"shares of three programs, {name}: {shares(version, hosts[version])}", flush=True)
         for count in 3, 16:
