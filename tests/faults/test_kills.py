@@ -1,8 +1,8 @@
 """No accepted call, function or DAG is lost, whichever processes of a group are killed.
 
-First one process after the other is killed, and then all at once: the key-value store is in a file. A seed
-decides which processes are killed and when, and what the clients do. `make faults` takes another `SEED`, and
-`SECONDS` for a longer run.
+First one process after the other is killed: an actor, a program's process or the fork server. Then all are
+killed at once: the key-value store is in a file. A seed decides which processes are killed and when, and what
+the clients do. `make faults` takes another `SEED`, and `SECONDS` for a longer run.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import ray_sched
 from ray_sched.client.client import Client
 from tests.addresses import module_address
 from tests.commands import Up, assert_nothing_left
-from tests.faults.processes import actors_of, kill
+from tests.faults.processes import actors_of, forked_with, kill
 from tests.faults.workload import SEED, SETTINGS, History, check, exists, working
 from tests.waiting import WAIT_S, eventually
 
@@ -67,10 +67,13 @@ def up(flags: list[str], ups: list[Up]) -> Up:
     return started
 
 
-def kill_one_after_the_other(group: Up, stop: threading.Event) -> None:
+def kill_one_after_the_other(group: Up, state: Path, stop: threading.Event) -> None:
     rng, until = random.Random(SEED), time.monotonic() + SECONDS
     while time.monotonic() < until:
-        kill([rng.choice(actors_of(group))])
+        servers, of_programs = forked_with(state)
+        kinds = actors_of(group), of_programs, servers
+        [victims] = rng.choices(kinds, [3, 2, 1])
+        kill(rng.sample(victims, min(1, len(victims))))  # a fork server returns only when it is needed
         eventually(lambda: len(actors_of(group)) == ACTORS, "Ray restarts it", 60.0)
         stop.wait(rng.uniform(0.0, 1.0))
 
@@ -107,7 +110,7 @@ def test_nothing_that_was_accepted_is_lost(
         client.register(lambda library, x: time.sleep(0.1) or x, "slow", timeout_s=WAIT_S)
         client.register_dag("slow", ["slow"], timeout_s=WAIT_S)
         with working(client, history) as stop:
-            kill_one_after_the_other(group, stop)
+            kill_one_after_the_other(group, tmp_path / "state", stop)
             assert exists(client, "slow")  # this waits until the last process answers
             queue_calls(client, history, queued[0])
             actors = actors_of(group)

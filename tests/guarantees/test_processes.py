@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import itertools
 import os
 import shutil
 import signal
@@ -19,8 +20,8 @@ import ray_sched
 from ray_sched.blobs import shared_files
 from ray_sched.client.client import Client
 from tests.addresses import module_address
-from tests.commands import PATIENCE_S, Up, run
-from tests.faults.processes import actors_of, kill
+from tests.commands import PATIENCE_S, Up, run, runs
+from tests.faults.processes import actors_of, forked_with, kill
 from tests.guarantees.calls import KINDS, SLOW_S, Calls, each, lines, note, outcome
 from tests.namespaces import ELSEWHERE
 from tests.waiting import eventually
@@ -57,6 +58,13 @@ class Group:
     def actor(self, name: str) -> psutil.Process:
         [process] = [process for process in actors_of(self.up) if name in process.name()]
         return process
+
+    def executors(self) -> list[psutil.Process]:
+        return [process for process in actors_of(self.up) if "Executor" in process.name()]
+
+    def fork_server(self) -> psutil.Process:
+        [server] = forked_with(self.folder / "state").servers
+        return server
 
     def kill(self) -> None:
         command = psutil.Process(self.up.process.pid)
@@ -278,14 +286,57 @@ def test_keyed_calls_have_their_large_arguments_after_their_program_is_killed(
 # --- processes of the group are killed ---
 
 
-@pytest.mark.parametrize(("retries", "expected"), [(0, "ExecutorDiedError"), (1, 2)])
-def test_an_executor_dies(client: Client, tmp_path: Path, retries: int, expected: object) -> None:
-    _, running, waiting = ended_running_waiting(client, tmp_path, retries=retries)
-    kill([*map(psutil.Process, running.pids())])
+def assert_interrupted(group: Group, client: Client, folder: Path, victims: str, retries: int) -> None:
+    """Kill processes while calls run and wait. `victims` names their kinds."""
+    _, running, waiting = ended_running_waiting(client, folder, retries=retries)
+    expected = 2 if retries else "ExecutorDiedError"
+    of_program = [*map(psutil.Process, running.pids())]
+    by_kind = {
+        "processes": lambda: of_program,
+        "actors": group.executors,
+        "fork server": lambda: [group.fork_server()],
+        "Ingress": lambda: [group.actor("Ingress")],
+    }
+    kill([process for kind in victims.split(", ") for process in by_kind[kind]()])
+    eventually(lambda: not any(map(runs, of_program)), "no process outlives its executor")
     assert running.let_end().outcomes() == each(expected)
     assert waiting.outcomes() == each(1)
     assert (running.runs(), waiting.runs()) == (each(1 + retries), each(1))
     assert_kept(running, expected)
+
+
+@pytest.mark.parametrize(("victims", "retries"), [("processes", 0), ("processes, fork server", 1)])
+def test_an_executor_dies(group: Group, client: Client, tmp_path: Path, victims: str, retries: int) -> None:
+    assert_interrupted(group, client, tmp_path, victims, retries)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("victims", "retries"),
+    [
+        ("processes", 1),
+        ("processes, fork server", 0),
+        *itertools.product(
+            ["actors", "actors, fork server", "processes, Ingress", "actors, Ingress"], [0, 1]
+        ),
+    ],
+)
+def test_an_executor_dies_in_other_ways(
+    group: Group, client: Client, tmp_path: Path, victims: str, retries: int
+) -> None:
+    assert_interrupted(group, client, tmp_path, victims, retries)
+
+
+@pytest.mark.nightly
+def test_the_fork_server_dies(group: Group, client: Client, tmp_path: Path) -> None:
+    all_calls = _, running, _ = ended_running_waiting(client, tmp_path)
+    ids = enqueue_thirty(client, tmp_path)  # they need new processes
+    kill([group.fork_server()])
+    running.let_end()
+    for calls in all_calls:
+        assert (calls.outcomes(), calls.runs()) == (each(1), each(1))
+        assert_kept(calls, 1)
+    assert_thirty_run(client, tmp_path, ids)
 
 
 def test_the_ingress_dies(group: Group, client: Client, tmp_path: Path) -> None:

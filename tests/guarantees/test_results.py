@@ -24,6 +24,7 @@ from subprocess import Popen
 from typing import Any, NamedTuple
 
 import numpy as np
+import psutil
 import pytest
 
 import ray_sched
@@ -70,7 +71,7 @@ class Cluster(NamedTuple):
     def run(self, program: Callable[..., None], *arguments: str, on: Popen[str] | None = None) -> None:
         process = on or self.laptop
         assert process.stdin is not None and process.stdout is not None
-        (folder := self.folder / program.__name__).mkdir()
+        (folder := self.folder / program.__name__).mkdir(exist_ok=True)
         print(json.dumps([program.__name__, str(folder), *arguments]), file=process.stdin, flush=True)
         if error := json.loads(process.stdout.readline()):
             pytest.fail(error, pytrace=False)
@@ -299,18 +300,29 @@ def test_ten_times_the_memory_limit_goes_through_a_chain(cluster: Cluster) -> No
         cluster.run(exceeds_the_memory, *limited)
 
 
-def kills_an_executor(client: Client, folder: Path) -> None:
+def actor_beside(pid: int) -> int:
+    """Return the only executor's actor on the machine of a process."""
+    machine = os.readlink(f"/proc/{pid}/ns/net")
+    actors = [each.pid for each in psutil.process_iter(["name"]) if "ExecutorActor" in each.info["name"]]
+    [actor] = [each for each in actors if os.path.realpath(f"/proc/{each}/ns/net").endswith(machine)]
+    return actor
+
+
+def kills_an_executor(client: Client, folder: Path, victim: str) -> None:
     with only_on(ONE, client, folder):
         arrays = [ended(client.submit(load, index)) for index in range(4)]  # some are on the disk
         pid = client.submit(os.getpid).result()
-    os.kill(pid, signal.SIGKILL)
+    os.kill(pid if victim == "process" else actor_beside(pid), signal.SIGKILL)
     sums = [client.function(total).options(retries=1)(each) for each in arrays]  # one may go to that process
     assert total(arrays[0].result()) == 0
     assert [each.result() for each in sums] == [*range(4)]
 
 
-def test_the_only_executor_of_a_machine_is_killed_and_no_result_is_lost(cluster: Cluster) -> None:
-    cluster.run(kills_an_executor)
+@pytest.mark.parametrize("victim", ["process", pytest.param("actor", marks=pytest.mark.nightly)])
+def test_the_only_executor_of_a_machine_is_killed_and_no_result_is_lost(
+    cluster: Cluster, victim: str
+) -> None:
+    cluster.run(kills_an_executor, victim)
 
 
 def outlasts_a_machine(client: Client, folder: Path) -> None:
