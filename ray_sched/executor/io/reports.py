@@ -70,7 +70,7 @@ class Reports:
     """Reports to the schedulers, and to the management node if there is one. Thread-safe.
 
     `replaces_process` is True if the previous process of this executor did not end properly. `on_channel`
-    gets each new local channel, and has to read it. `key` is that of a program's process.
+    gets each new local channel, and has to read it.
     """
 
     def __init__(
@@ -80,7 +80,6 @@ class Reports:
         *,
         on_channel: Callable[[LocalChannel], None],
         replaces_process: bool,
-        key: str = "",
     ) -> None:
         config, now = base.config, time.monotonic()
         self.utilization = Utilization(now)
@@ -96,7 +95,7 @@ class Reports:
         self.running = True
         self.origin, self.is_departing = "", False
         self.is_ending = self.has_exited = self.has_processes = False
-        self._key = key
+        self._key = base.key
         self.labels: dict[str, str] = {}
         self.memory_bytes = 0
         self.stopping_runs: tuple[int, ...] = ()
@@ -149,7 +148,7 @@ class Reports:
         self._on_channel = on_channel
         self._may_be_local = base.keys is None
         self._warnings = RateLimitedWarnings(logger)
-        self._run_type = message_types.for_process(message_types.RUN, key)
+        self._run_type = message_types.for_process(message_types.RUN, base.key)
         self._for_mgmt = ManagementReports(base.ip, base.tid, self._type)
         self._closed = False
 
@@ -161,9 +160,6 @@ class Reports:
     def one_shot_ended(self) -> None:
         """Send the status that a Cloudburst scheduler expects after each one-shot call."""
         self.status()
-
-    def recycles(self) -> None:
-        """Note that this process leaves, because it has reached a limit of its app."""
 
     def misplaced(self, function: str, key: str, messages: Sequence[tuple[str, bytes]]) -> None:
         """Pass a call on to another process: see `ToActor.MISPLACED`. Only a program's process does that."""

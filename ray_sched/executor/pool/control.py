@@ -48,8 +48,6 @@ class ToActor(Enum):
     """The name of a method of the actor's `Reports`, and its arguments."""
     RELEASE = auto()
     """The process's `ReleaseLoad`."""
-    RECYCLE = auto()
-    """The process has reached its app's `max_calls` or `max_memory`."""
     REMAINS = auto()
     """The process's `Remains`, before it exits."""
 

@@ -198,8 +198,6 @@ class Front:
                 self.pins.note_key(function, key)
                 for port, message in messages:
                     self._pool.send_cloudburst(key, port, message)
-            case ToActor.RECYCLE:
-                self._parts.post(DepartArrived())
             case ToActor.REMAINS:
                 self._keep(process, *arguments)
 
@@ -208,6 +206,8 @@ class Front:
         self.is_loading = not release.functions
         self._has_loaded = True
         self._parts.on_release(release)
+        if release.phase is ReleasePhase.WORN:
+            self._parts.post(DepartArrived())
         running = release.phase is not ReleasePhase.BROKEN and not self._is_departing
         if running != reports.running:
             reports.running = running

@@ -27,7 +27,7 @@ class ProcessReports(Reports):
     def __init__(
         self, base: ExecutorBase, journal: Journal, actor: Actor, on_channel: Callable[[LocalChannel], None]
     ) -> None:
-        super().__init__(base, journal, on_channel=on_channel, replaces_process=False, key=actor.spec.key)
+        super().__init__(base, journal, on_channel=on_channel, replaces_process=False)
         self._actor = actor.channel
         self.outcomes.join(actor.spec.sessions)
 
@@ -60,9 +60,6 @@ class ProcessReports(Reports):
     def dag_ended(self, name: str, runtime_s: float) -> None:
         if self.has_mgmt:
             self._tell_actor("dag_ended", name, runtime_s)
-
-    def recycles(self) -> None:
-        self._actor.send(ToActor.RECYCLE)
 
     def misplaced(self, function: str, key: str, messages: Sequence[tuple[str, bytes]]) -> None:
         self._actor.send(ToActor.MISPLACED, function, key, messages)

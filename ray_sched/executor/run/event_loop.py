@@ -146,8 +146,8 @@ def explain_other_loop(error: BaseException) -> None:
 def create_loops_on_demand() -> None:
     """On an executor: let `asyncio.get_event_loop()` work in functions, as in a `ProcessPoolExecutor`.
 
-    Python creates a loop on demand only for the main thread, in which no function runs. Since 3.14, it
-    creates none.
+    Python creates a loop on demand only for the main thread, but nested and threaded calls run in others.
+    Since 3.14, it creates none.
     """
     if sys.version_info >= (3, 14):
         return
@@ -157,7 +157,7 @@ def create_loops_on_demand() -> None:
             if nesting.caller.get() is None:
                 return super().get_event_loop()
             with contextlib.suppress(RuntimeError):
-                if not (loop := super().get_event_loop()).is_closed():  # by an earlier call, of any program
+                if not (loop := super().get_event_loop()).is_closed():  # by an earlier call
                     return loop
             self.set_event_loop(loop := self.new_event_loop())
             return loop

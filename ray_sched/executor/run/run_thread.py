@@ -188,7 +188,6 @@ class RunThread:
         if not release.needs_recycling:
             release.count(len(run.requests))
             if release.needs_recycling:
-                self._reports.recycles()
                 self._handle(DepartArrived())
         return release.needs_recycling
 
