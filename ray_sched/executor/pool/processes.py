@@ -81,6 +81,7 @@ class Process:
         self.created_at = time.monotonic()
         self.failures = NO_FAILURES
         """Those of its predecessors."""
+        self.follows_crash = False
         self.has_announced_exit = False
         self.is_leaving = False
         """Whether it was retired. Then its successor gets the messages of Cloudburst's protocol."""
@@ -218,6 +219,7 @@ class ProcessPool:
         lifeline_end, lifeline = os.pipe()
         process = self.processes[key] = Process(key, ControlChannel(own_end), lifeline)
         process.failures = failures
+        process.follows_crash = follows_crash
         process.channel.send(self._make_spec(key, follows_crash))
         self._events.on_created(process)
         try:
@@ -275,7 +277,7 @@ class ProcessPool:
                 return
             self._events.on_exit(process)
             if not process.is_orderly or self._journal_of(process.key).exists():
-                self._start(process.key, failures, follows_crash=bool(process.pid))
+                self._start(process.key, failures, follows_crash=bool(process.pid) or process.follows_crash)
             for port, message in process.untaken:
                 self.send_cloudburst(process.key, port, message)
 

@@ -19,18 +19,20 @@ KEY = "a" * 16
 
 
 class FakeForks:
-    """Its processes exit at once. The first `failures` of them do so before they have started."""
+    """Its processes exit at once. Those whose numbers are `failing` do so before they have started."""
 
     def __init__(self):
         self.times = []
-        self.failures = 0
+        self.follows_crash = []
+        self.failing = ()
         self.child = subprocess.Popen(["true"], start_new_session=True)  # the pool may kill this id
 
     def fork(self, files):
-        self.times.append(time.monotonic())
+        number = len(self.times)
         channel = ControlChannel(socket.socket(fileno=os.dup(files[0])))
-        next(channel.messages())
-        if len(self.times) > self.failures:
+        self.follows_crash += next(channel.messages())
+        self.times.append(time.monotonic())
+        if number not in self.failing:
             channel.send(ToActor.STARTED, self.child.pid, False)
         channel.close()
 
@@ -51,7 +53,7 @@ def gave_up():
 @pytest.fixture
 def pool(forks, gave_up, tmp_path):
     events = ProcessEvents(print, print, print, gave_up.set, lambda key: False)
-    pool = ProcessPool(forks, lambda key, follows_crash: None, tmp_path.joinpath, events, WAIT_S)
+    pool = ProcessPool(forks, lambda key, follows_crash: follows_crash, tmp_path.joinpath, events, WAIT_S)
     yield pool
     pool.stop(WAIT_S)
 
@@ -74,14 +76,22 @@ def test_a_stop_does_not_wait_for_the_delay(pool, forks, monkeypatch):
 
 
 def test_the_executor_gives_up_if_a_process_never_starts(pool, forks, gave_up):
-    forks.failures = 1000
+    forks.failing = range(1000)
     pool.process_for(KEY)
     assert gave_up.wait(WAIT_S) and len(forks.times) == MAX_FAILED_STARTS
 
 
+def test_a_successor_knows_of_a_crash_also_after_a_failed_start(pool, forks):
+    """Without a journal, it would otherwise report that no earlier run has started."""
+    forks.failing = {0, 2}
+    pool.process_for(KEY)
+    eventually(lambda: len(forks.times) >= 4)
+    assert forks.follows_crash[:4] == [False, False, True, True]
+
+
 def test_starts_that_fail_together_count_as_one_failure(pool, forks, gave_up):
     """A fork server that dies takes all its pending requests with it."""
-    forks.failures = MAX_FAILED_STARTS
+    forks.failing = range(MAX_FAILED_STARTS)
     with pool._lock:
         for digit in range(MAX_FAILED_STARTS):
             pool.process_for(str(digit) * 16)
