@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Callable
 from functools import partial
+from operator import attrgetter
 from types import FunctionType
 from typing import Any, Final, get_args
 
@@ -47,7 +48,7 @@ else:
         A dataclass keeps one for a type that is defined later, and it has all variables of the script.
         """
         text, variables = reference.__forward_arg__, reference.__globals__
-        state = {"__owner__": reference.__owner__, "__extra_names__": reference.__extra_names__}
+        state = {"__owner__": _current(reference.__owner__), "__extra_names__": reference.__extra_names__}
         if variables is not None:
             state["__globals__"] = {
                 name: variables[name] for name in _NAME.findall(text) if name in variables
@@ -56,6 +57,15 @@ else:
             ForwardRef, module=reference.__forward_module__, is_class=reference.__forward_is_class__
         )
         return make, (text,), (None, state)
+
+    def _current(owner: Any) -> Any:
+        """Return the class that has replaced an owner, as attrs does for slots; None for a local class."""
+        if not isinstance(owner, type):
+            return owner
+        try:
+            return attrgetter(owner.__qualname__)(sys.modules[owner.__module__])
+        except (AttributeError, KeyError):
+            return None
 
     LAZY_REDUCERS: dict[type, Callable[[Any], Any]] = {ForwardRef: _reduce_forward_reference}
 

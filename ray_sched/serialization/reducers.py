@@ -155,16 +155,34 @@ def make_enum(
 
 def _reduce_type_parameter(parameter: Any) -> Any:
     """Pickle a `ParamSpec` or `TypeVarTuple` by value, unless an installed module has it."""
-    return parameter.__name__ if _is_installed(parameter) else (type(parameter), (parameter.__name__,))
+    return parameter.__name__ if _is_installed(parameter) else (_maker(parameter), (parameter.__name__,))
 
 
 def _reduce_type_variable(variable: Any) -> Any:
-    """Pickle the `T` of `class Box[T]` with its inferred variance, which cloudpickle leaves out."""
-    if not getattr(variable, "__infer_variance__", False) or _is_installed(variable):
+    """Pickle the `T` of `class Box[T = int]` with its default and its variance, which cloudpickle omits."""
+    is_inferred = getattr(variable, "__infer_variance__", False)
+    if _is_installed(variable) or not (is_inferred or _has_default(variable)):
         return cloudpickle.Pickler.dispatch_table[typing.TypeVar](variable)
-    kind: Any = type(variable)
-    make = functools.partial(kind, bound=variable.__bound__, infer_variance=True)
+    variance = {"covariant": variable.__covariant__, "contravariant": variable.__contravariant__}
+    make = _maker(
+        variable, bound=variable.__bound__, **({"infer_variance": True} if is_inferred else variance)
+    )
     return make, (variable.__name__, *variable.__constraints__)
+
+
+def _has_default(parameter: Any) -> bool:
+    return bool(hasattr(parameter, "has_default") and parameter.has_default())
+
+
+def _maker(parameter: Any, **keywords: Any) -> Callable[..., Any]:
+    """Return a function that creates a type parameter with the same default."""
+    kind: Any = type(parameter)
+    if _has_default(parameter):
+        keywords["default"] = parameter.__default__
+    if keywords.keys() & {"default", "infer_variance"} and "typing_extensions" in sys.modules:
+        is_backport = sys.version_info < ((3, 13) if "default" in keywords else (3, 12))
+        kind = getattr(sys.modules["typing_extensions"], kind.__name__) if is_backport else kind
+    return functools.partial(kind, **keywords)
 
 
 def _is_installed(obj: Any) -> bool:

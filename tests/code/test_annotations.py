@@ -135,6 +135,37 @@ Shelf.model_rebuild()
 same(lambda: type(Shelf(crate={"x": {"shelf": {}}}).crate) is Box[Crate])
 same(lambda box: box.model_dump(), Box[Crate](x=Crate(Shelf())))
 """,
+    "the default of a type parameter": """
+import pydantic, typing
+class Box[T = int](pydantic.BaseModel):
+    x: T
+class Crate[T = int](Box[T]): pass
+U = typing.TypeVar("U", default=int)
+class Bag(pydantic.BaseModel, typing.Generic[U]):
+    x: U
+def doubled(model):
+    class Sub(model): pass
+    model.model_rebuild(force=True)
+    adapted = pydantic.TypeAdapter(model).validate_python({"x": "21"})
+    return [each.x * 2 for each in (model(x="21"), Sub(x="21"), adapted)]
+for model in Box, Crate, Bag:
+    assert call(doubled, model) == doubled(model) == [42] * 3
+""",
+    "an attrs class that refers to itself": """
+import attrs
+def make():
+    @attrs.define
+    class Local:
+        next: Local | None = None
+    return Local(Local())
+@attrs.define
+class Link:
+    next: Link | None = None
+    items: list = attrs.Factory(list)
+same(lambda link: Link(link), Link(Link()))
+same(lambda local: local.next.next, make())
+same(lambda: attrs.resolve_types(Link) and attrs.fields(Link).next.type == Link | None)
+""",
     "one unknown name": HIDDEN + """
 def handler(count: int, price: Unknown, prices: list[Unknown]): pass
 @dataclasses.dataclass
