@@ -51,7 +51,7 @@ CORE_LAYERS = (
     {"catalog"},
     {"calls"},
     {"executors"},
-    {"backoff", "bounded_dict", "clock", "slices", "sorted_items"},
+    {"backoff", "bounded_dict", "generated_names", "clock", "slices", "sorted_items"},
 )
 """A part of the core imports only from the layers below its own."""
 FOR_FUNCTIONS = ("ray_sched.client.connecting", "ray_sched.client.state")

@@ -30,8 +30,8 @@ from ray_sched.code.definitions import ReachedCode, captured_with, in_results
 from ray_sched.code.function_code import build_function
 from ray_sched.code.surroundings import own_process_key
 from ray_sched.core.calls.holders import RENEW_S
-from ray_sched.core.catalog.process_keys import generated_name
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, arguments_of, is_private
+from ray_sched.core.generated_names import generated_name
 from ray_sched.errors import DagExistsError, InvalidDagError, NoSuchDagError, RaySchedError, StoreDownError
 from ray_sched.runtime.served import Served
 from ray_sched.serialization.lazy_annotations import read_signature

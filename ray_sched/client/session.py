@@ -28,6 +28,7 @@ from ray_sched.client.transport.refusals import check_access
 from ray_sched.client.transport.replies import refusal, response_in
 from ray_sched.code import sources
 from ray_sched.code.large_variables import Piece
+from ray_sched.code.namespaces import load_stored
 from ray_sched.code.surroundings import SentEnvironment
 from ray_sched.core.catalog.registry import (
     EXPIRES_S,
@@ -56,7 +57,6 @@ from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.runtime import nesting
 from ray_sched.runtime.needs import Hold
 from ray_sched.runtime.remote_errors import title
-from ray_sched.serialization.values import loads_stored
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.answer_forms import stored_at
@@ -266,7 +266,7 @@ class Session:
         lattice = self._kvs.get(FUNCTIONS + name)
         if lattice is None:
             raise not_registered(name)
-        return loads_stored(payload_of(lattice))
+        return load_stored(payload_of(lattice))
 
     def stored_kind(self, name: str) -> str | None:
         """Return the kind of executor with which a function was registered."""

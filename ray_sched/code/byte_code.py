@@ -18,6 +18,9 @@ _ATTRIBUTE: Final = ("LOAD_ATTR", "LOAD_METHOD")
 _STORES_GLOBAL: Final = ("STORE_GLOBAL", "DELETE_GLOBAL")
 _STORES_ATTRIBUTE: Final = ("STORE_ATTR", "DELETE_ATTR")
 _STORES_CELL: Final = ("STORE_DEREF", "DELETE_DEREF")
+_TAKES_NAMES: Final = ("CALL_KW", "IMPORT_NAME")
+_MUTATES: Final = (*_STORES_ATTRIBUTE, *_STORES_CELL, "STORE_SUBSCR", "STORE_SLICE", "DELETE_SUBSCR")
+_MUTATING_METHODS: Final = ("add", "append", "clear", "extend", "insert", "pop", "setdefault", "update")
 _NULL: Final = re.compile(r"^NULL(\|self)? \+ | \+ NULL(\|self)?$")
 """How `dis` shows a load that begins a call."""
 _IMPORTERS: Final = frozenset(("import_module", "__import__", "modules"))
@@ -51,6 +54,10 @@ class Uses(NamedTuple):
     lists_subclasses: bool
     passed: Set[str]
     """The global variables and attributes whose values it may use for more than calling them."""
+    may_mutate: bool
+    """Whether it assigns an item or an attribute, or names a method that changes a container."""
+    texts: Sequence[str]
+    """The strings in it, without the names of keywords and imports."""
 
 
 @functools.lru_cache(maxsize=10_000)
@@ -63,18 +70,24 @@ def uses_of(code: CodeType) -> Uses:
     stored_globals: set[str] = set()
     assigned: set[str] = set()
     passed: set[str] = set()
-    stores_attribute = finds_own_module = False
+    texts: list[str] = []
+    stores_attribute = finds_own_module = may_mutate = False
     for inner in codes_in(code):
         steps = [step for step in dis.get_instructions(inner) if step.opname != "EXTENDED_ARG"]
         module = ""
         for index, step in enumerate(steps):
             kind = step.opname
+            may_mutate |= kind in _MUTATES or (kind in _ATTRIBUTE and step.argval in _MUTATING_METHODS)
             if kind in (*_GLOBAL, *_ATTRIBUTE) and not _is_called(steps, index):
                 passed.add(step.argval)
             if kind in _STORES_ATTRIBUTE:
                 stores_attribute = True
                 if names_of(steps[index - 1])[-1] != "self":
                     assigned.add(step.argval)
+            elif kind == "LOAD_CONST":
+                if steps[index + 1].opname not in _TAKES_NAMES:
+                    constants = step.argval if type(step.argval) is tuple else [step.argval]
+                    texts += [each for each in constants if type(each) is str]
             elif kind in _STORES_GLOBAL:
                 stored_globals.add(step.argval)
             elif kind in _GLOBAL:
@@ -113,7 +126,7 @@ def uses_of(code: CodeType) -> Uses:
     lists_subclasses = any("__subclasses__" in inner.co_names for inner in codes_in(code))
     return Uses(
         global_paths, local_paths, imports, stored_globals, stores, assigned, finds_own_module,
-        lists_subclasses, passed,
+        lists_subclasses, passed, may_mutate, texts,
     )  # fmt: skip
 
 

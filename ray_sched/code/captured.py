@@ -2,7 +2,8 @@
 
 A pickler walks through the objects, so it finds a function wherever it is: in a bound method, a partial
 function, a list, or an attribute. The bytecode of each function then says which global variables it reads.
-If code uses a module in another way than `module.name`, all variables of that module count.
+If code uses a module in another way than `module.name`, all variables of that module count. So does a word in
+a function's string that names a global variable, because `df.query` and DuckDB look such names up.
 """
 
 from __future__ import annotations
@@ -12,26 +13,29 @@ import builtins
 import importlib.util
 import logging
 import operator
+import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from types import (
     BuiltinFunctionType,
-    CellType,
+    CodeType,
     FunctionType,
     GetSetDescriptorType,
     MemberDescriptorType,
     MethodType,
     ModuleType,
 )
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from ray_sched.code import sources
+from ray_sched.code.bindings import MISSING, Binding, Place, VariableKey, content_of, parts_of
 from ray_sched.code.byte_code import Path, uses_of
 from ray_sched.code.plain_data import CONSTANTS as CONSTANTS
 from ray_sched.code.plain_data import CONTAINERS, PlainData
+from ray_sched.runtime.placeholders import using
 from ray_sched.runtime.served import Served
 from ray_sched.serialization import arrays, own_modules, pickling, pydantic_internals
 from ray_sched.serialization.own_modules import is_own
@@ -40,12 +44,13 @@ from ray_sched.serialization.reference import CloudburstReference
 
 log = logging.getLogger(__name__)
 
-MISSING: Final = object()
 CACHED: Final[Any] = pickling.CACHED
 SMALL_ITEMS: Final = 4000
 SMALL_BYTES: Final = 1 << 16
 LARGE_ITEMS: Final = 100_000
 LARGE_PICKLE_BYTES: Final = 500_000
+MAX_VARIABLE_BYTES: Final = 100_000_000
+"""The limit for the pickle of a variable, without its large arrays."""
 BUFFER_SPEEDUP: Final = 40
 """Comparing an array is about this many times as fast as pickling other objects of its size."""
 CHECKS_BEFORE_HINT: Final = 10
@@ -58,8 +63,9 @@ _OF_PYTHON: Final = ("_abc_impl", "__annotate_func__")
 """Attributes that Python adds to classes. The second refers to the whole class, even its line number."""
 ACCESSORS: Final = ("__func__", "fget", "fset", "fdel", "func")
 """The attributes in which descriptors, such as properties, keep their functions."""
-VariableKey = tuple[int, str]
-"""The id of a class or of a dictionary of global variables, and a name in it."""
+_WORDS: Final = re.compile(r"(@?)\b([^\W\d]\w*)((?:\.\w+)*)(\(?)")
+MAX_TEXT: Final = 100_000
+"""A longer string is not searched for the names of variables."""
 
 
 class HasFunction:
@@ -71,33 +77,17 @@ class HasFunction:
     is_sent_by_name: Any
 
 
-_WRAPPERS: Final = (FunctionType, CACHED, classmethod, staticmethod, property, HasFunction, Served)
-
-
-class Place(NamedTuple):
-    """Where executors find a variable after they have imported its module."""
-
-    module: str
-    owner: str
-    """The path of a class or function in the module; "" for a variable of the module itself."""
-    name: str
-    """An attribute, or a part of a function: see `parts_of`."""
-
-    def __str__(self) -> str:
-        return f"{self.module}:{self.owner}/{self.name}" if self.owner else f"{self.module}:{self.name}"
-
-    @classmethod
-    def parse(cls, text: str) -> Place:
-        module, _, rest = text.partition(":")
-        owner, _, name = rest.rpartition("/")
-        return cls(module, owner, name)
-
-
 class Captured:
-    """What some objects refer to, directly and indirectly. Usually there is one, a function."""
+    """What some objects refer to, directly and indirectly. Usually there is one, a function.
 
-    def __init__(self, *roots: Any) -> None:
+    Args:
+        follows_words: Whether the words in strings count.
+        opaque: Objects that are known to contain no code.
+    """
+
+    def __init__(self, *roots: Any, follows_words: bool = True, opaque: Iterable[Any] = ()) -> None:
         self.roots = roots
+        self._follows_words = follows_words
         self.functions: list[FunctionType] = []
         self.remote: list[HasFunction] = []
         """The remote functions that are called."""
@@ -124,6 +114,12 @@ class Captured:
         self.large: list[Any] = []
         """Those of `not_small` that take so long to check that the program gets a hint."""
         self.classes: list[type] = []
+        self.caches: list[Any] = []
+        """The functions with `functools.cache`."""
+        self.namespaces: dict[int, dict[str, Any]] = {}
+        """By id: the dictionaries of global variables that are read."""
+        self.words: dict[CodeType, set[str]] = {}
+        """The global variables that a function names only in strings."""
         self.assigned: dict[VariableKey, Any] = {}
         """The values of global variables and class attributes."""
         self.largest_buffer_bytes = 0
@@ -135,9 +131,7 @@ class Captured:
         """What each of the `_look_ups` has returned."""
         self._namespaces: list[Mapping[str, Any]] = []
         self._sizes: list[int] = []
-        self._seen: dict[Any, Any] = {}
-        self.names: dict[VariableKey, str] = {}
-        """The name of each variable in `assigned`, as in `values`."""
+        self._seen: dict[Any, Any] = {id(each): each for each in opaque}
         self._left = [*roots]
         own_modules.find()
         self._walker: _Walker | None = None
@@ -162,11 +156,10 @@ class Captured:
         """Return whether the walk has met an object."""
         return id(value) in self._seen
 
-    def key_of(self, place: Place) -> VariableKey:
-        """Return the key in `assigned` for one of the `variables`."""
-        if place.owner:
-            return id(self.owners.get(place._replace(name=""))), place.name
-        return id(getattr(sys.modules.get(place.module), "__dict__", None)), place.name
+    def binding_at(self, place: Place) -> Binding:
+        """Return the binding of one of the `variables`."""
+        owner = self.owners[place._replace(name="")] if place.owner else vars(sys.modules[place.module])
+        return Binding.of(owner, place.name)
 
     def count_checks(self, counts: Counter[str], large: Iterable[Any]) -> None:
         """Count a check of each large object for changes, and log one hint if it is checked often."""
@@ -206,6 +199,7 @@ class Captured:
             self._left.append(value.function)
         elif kind is CACHED:
             self.may_keep_state = True
+            self.caches.append(value)
             self._define(pickling.home_of(value), value)
             self._left.append(value.__wrapped__)
         elif kind is MethodType:
@@ -239,10 +233,14 @@ class Captured:
         if is_programs or home is None:  # otherwise an installed decorator has made it
             for name, paths in uses.global_paths.items():
                 self._read(variables, name, paths)
-            for name in () if _is_module(variables) else uses.stored_globals:  # their values are pickled, too
+            for name in sorted(uses.stored_globals):  # a process must know what a call replaces
                 self._read(variables, name, ())
+                if name not in variables and is_programs and is_module(variables):
+                    self.variables[Place(variables["__name__"], "", name)] = MISSING
+            if is_programs and self._follows_words:
+                self._follow_words(function)
             reads_any = uses.finds_own_module or {"globals", "eval"} & uses.global_paths.keys()
-            if is_programs and _is_module(variables) and reads_any:
+            if is_programs and is_module(variables) and reads_any:
                 self._read_all(variables)
             for name, paths in uses.imports:
                 with suppress(ImportError):  # a relative import outside of a package
@@ -260,12 +258,33 @@ class Captured:
         for name in ("__code__", "__defaults__", "__kwdefaults__", "__doc__"):
             self._follow(partial(getattr, function, name))
         for cell in function.__closure__ or ():
-            self._follow(partial(_content, cell))
+            self._follow(partial(content_of, cell))
         for name, value in parts_of(function).items():
             self._found(f"{title}/{name}", value, uses.local_paths.get(name.removeprefix("cell "), _WHOLE))
             is_fixed = is_code(value) and not name.startswith("default ")
             if owner and not is_fixed and not is_special(name):
                 self.variables[owner._replace(name=name)] = value
+
+    def _follow_words(self, function: FunctionType) -> None:
+        """Read the variables that a function names in its strings, or after an `@` in a global string."""
+        uses, variables = uses_of(function.__code__), function.__globals__
+        words = [word for text in uses.texts if text is not function.__doc__ for word in _words_in(text)]
+        for text in map(variables.get, uses.global_paths):
+            if type(text) is str and len(text) <= MAX_TEXT and "@" in text:
+                words += [word for word in _words_in(text) if word[0]]
+        for at, name, path, bracket in words:
+            if name in uses.local_paths or name in function.__code__.co_varnames:
+                continue
+            if name not in variables:  # the program may assign it before the next call
+                if at:
+                    self._follow(partial(variables.get, name, MISSING))
+                continue
+            value, attributes = variables[name], tuple(path.split(".")[1:])
+            # Most words that are also the name of a function or a module are just text.
+            is_meant = not is_code(value) or (attributes if type(value) is ModuleType else at or bracket)
+            if is_meant and name not in uses.global_paths and not is_special(name) and _can_be_sent(value):
+                self.words.setdefault(function.__code__, set()).add(name)
+                self._read(variables, name, [attributes])
 
     def _import(self, name: str, paths: Collection[Path]) -> None:
         """Follow an import. A module that only the call loads may read from those that are loaded."""
@@ -303,13 +322,12 @@ class Captured:
                 self.variables[owner._replace(name=name)] = member
             if kind is not FunctionType and hasattr(kind, "__get__") and not issubclass(kind, HasFunction):
                 is_pickled = not owner and is_own(str(kind.__module__))
-                self._left += [kind, member] if is_pickled else [kind, *_code_in_descriptor(member)]
+                self._left += [kind, member] if is_pickled else [kind, *code_in_descriptor(member)]
                 if kind not in (staticmethod, classmethod):
                     continue
             elif is_code(member) or is_setting(cls, name, member):
                 self._found(str(place), member, _WHOLE)
                 self.assigned[id(cls), name] = member
-                self.names[id(cls), name] = str(place)
             else:
                 continue
             # Decorators such as `dataclass` generate special methods, and do so again on executors.
@@ -375,13 +393,12 @@ class Captured:
         value = variables.get(name, MISSING)
         place = Place(variables.get("__name__") or "", "", name)
         if (id(variables), name) not in self._seen:
-            self._seen[id(variables), name] = variables
+            self._seen[id(variables), name] = self.namespaces[id(variables)] = variables
             self._follow(partial(variables.get, name, MISSING))
             if value is not MISSING:
                 self._found(str(place), value, ())
                 self.assigned[id(variables), name] = value
-                self.names[id(variables), name] = str(place)
-            if is_own(place.module) and _is_module(variables):
+            if is_own(place.module) and is_module(variables):
                 if value is not MISSING:
                     self.variables[place] = value
                 if is_defined_at(place, value) or (value is MISSING and hasattr(builtins, name)):
@@ -436,32 +453,51 @@ class _Walker(Pickler):
         return int, ()
 
 
-def objects_in(value: Any) -> list[Any]:
-    """Return the objects that a value's pickle would contain, also in its closures, except constants."""
-    if type(value) in CONSTANTS:
-        return []
-    walker, seen = _Walker(left := list[Any]()), set[int]()
-    walker.walk(value)
-    while left:
-        if id(code := left.pop()) not in seen and is_code(code):
-            seen.add(id(code))
-            walker.walk(_held_by(code))
-    return [each for _, each in walker.memo.copy().values() if type(each) not in CONSTANTS]
+class _Probe(pickling.ByName):
+    """Pickles a value and keeps nothing. Raises for a future or a DAG, whose pickling has effects."""
+
+    def __init__(self) -> None:
+        super().__init__(5, lambda buffer: False, Nowhere())
+
+    def reducer_override(self, obj: Any) -> Any:
+        if str(type(obj).__module__).startswith("ray_sched.client."):
+            raise TypeError
+        return super().reducer_override(obj)
 
 
-def _held_by(code: Any) -> list[Any]:
-    """Return what is pickled with a function or class that cannot be imported by its name."""
-    if issubclass(type(code), ModuleType) or is_imported(code) or pickling.home_of(code):
-        return []
+def _can_be_sent(value: Any) -> bool:
+    if type(value) in CONSTANTS or type(value) is ModuleType:
+        return True
+    try:
+        with using(pickling.met_code, None):
+            (probe := _Probe()).dump(value)
+    except Exception:
+        return False
+    return bool(probe.file.size <= MAX_VARIABLE_BYTES)
+
+
+@lru_cache(maxsize=10_000)
+def _words_in(text: str) -> list[tuple[str, str, str, str]]:
+    """Return each word with the `@` before it, and with the attributes and the bracket after it."""
+    return _WORDS.findall(text) if len(text) <= MAX_TEXT else []
+
+
+def is_pickled_by_value(code: Any) -> bool:
+    """Return whether a function or class cannot be imported by its name."""
+    return not (issubclass(type(code), ModuleType) or is_imported(code) or pickling.home_of(code))
+
+
+def held_by(code: Any) -> list[Any]:
+    """Return what is pickled with a class, a generic function, or an object that stands for a function."""
     if issubclass(type(code), type):
         members = members_of(code).items()
         return [*code.__bases__, *[each for name, each in members if is_code(each) or not is_special(name)]]
-    if type(code) is FunctionType:
-        return [each for name, each in parts_of(code).items() if is_code(each) or not is_special(name)]
+    if pickling.is_generic(code):
+        return [*code.registry.items()]
     return [code.function if issubclass(type(code), HasFunction) else code.__wrapped__]
 
 
-def _code_in_descriptor(descriptor: Any) -> list[Any]:
+def code_in_descriptor(descriptor: Any) -> list[Any]:
     """Return the functions that a descriptor keeps under any name, also within other descriptors."""
     left, seen = [descriptor], dict[int, Any]()
     while left:
@@ -494,7 +530,7 @@ def _home_of(function: FunctionType) -> tuple[str, str] | None:
     if (home := pickling.home_of(function)) or "." not in function.__qualname__:
         return home
     module = function.__module__
-    if _is_module(function.__globals__) and is_own(module or "builtins") and module != "__main__":
+    if is_module(function.__globals__) and is_own(module or "builtins") and module != "__main__":
         member = pickling.find_in(sys.modules.get(module), function.__qualname__)
         for accessor in ACCESSORS:
             if attribute_of(member, accessor) is function:
@@ -509,31 +545,6 @@ def members_of(cls: type) -> dict[str, Any]:
         for name, member in [*vars(cls).items()]
         if type(member) not in (MemberDescriptorType, GetSetDescriptorType) and name not in _OF_PYTHON
     }
-
-
-def parts_of(function: FunctionType) -> dict[str, Any]:
-    """Return a function's attributes, default values, and the variables of enclosing functions."""
-    cells = zip(function.__code__.co_freevars, map(_content, function.__closure__ or ()), strict=True)
-    defaults = [*enumerate(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).items()]
-    return {
-        **vars(function),
-        **{f"default {name}": value for name, value in defaults},
-        **{f"cell {name}": value for name, value in cells if value is not MISSING},
-    }
-
-
-def caches_of(value: Any) -> list[Any]:
-    """Return the functions with `functools.cache` below a function's decorators, or in a class."""
-    left = [value]
-    if issubclass(type(value), type):
-        left = [each for cls in value.__mro__ if is_own(str(cls.__module__)) for each in vars(cls).values()]
-    seen: dict[int, Any] = {}
-    while left:
-        each = left.pop()
-        if id(each) not in seen and issubclass(type(each), _WRAPPERS):
-            seen[id(each)] = each
-            left += [attribute_of(each, name) for name in ("__wrapped__", "function", *ACCESSORS)]
-    return [each for each in seen.values() if type(each) is CACHED]
 
 
 def is_code(value: Any) -> bool:
@@ -586,7 +597,15 @@ def is_setting(cls: type, name: str, member: Any) -> bool:
     return metaclass in (type, abc.ABCMeta) or is_own(metaclass.__module__) or (is_builtin and name[0] != "_")
 
 
-def _is_module(variables: dict[str, Any]) -> bool:
+def is_data(holder: Any, name: str) -> bool:
+    """Return whether an attribute may be a call's state, and not the work of an import or a framework."""
+    value = vars(holder).get(name, MISSING)
+    if value is MISSING or is_special(name) or is_code(value) or hasattr(type(value), "__get__"):
+        return False
+    return not issubclass(type(holder), type) or (name not in _OF_PYTHON and is_setting(holder, name, value))
+
+
+def is_module(variables: dict[str, Any]) -> bool:
     """Return whether these are the variables of a module that executors can import."""
     name = variables.get("__name__")
     return name != "__main__" and getattr(sys.modules.get(name or ""), "__dict__", None) is variables
@@ -605,10 +624,3 @@ def attribute_of(value: Any, name: str) -> Any:
 
 def _latest_subclass(cls: type) -> type | None:
     return next(reversed(type.__subclasses__(cls)), None)
-
-
-def _content(cell: CellType) -> Any:
-    try:
-        return cell.cell_contents
-    except ValueError:  # the variable has no value yet
-        return MISSING

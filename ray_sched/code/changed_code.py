@@ -30,20 +30,18 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 from ray_sched.code import sources
+from ray_sched.code.bindings import MISSING, UNIT, Place, parts_of
 from ray_sched.code.byte_code import codes_in, uses_of
 from ray_sched.code.captured import (
     ACCESSORS,
-    MISSING,
     Captured,
     HasFunction,
-    Place,
     attribute_of,
     is_code,
     is_imported,
     is_setting,
     is_special,
     members_of,
-    parts_of,
 )
 from ray_sched.code.hashes import describe_code, short_hash_of, shortened
 from ray_sched.code.import_log import import_of
@@ -53,9 +51,6 @@ from ray_sched.serialization import pickling
 from ray_sched.serialization.lazy_annotations import attributes_as_text
 from ray_sched.serialization.own_modules import is_own
 
-CODE: Final = "__code__"
-UNIT: Final = (CODE, "__defaults__", "__kwdefaults__")
-"""The attributes of a function that only fit each other, and are therefore sent together."""
 IsSent = Callable[[Place, Any], bool]
 """Returns whether a value is sent as the variable at a place."""
 _MODEL_FIELDS: Final = ("__pydantic_fields__", "model_fields")

@@ -1,20 +1,17 @@
-"""Keeps a program's code whole: all that a call uses of it comes from one pickle. Start reading here.
+"""Gives each call the program's code and variables. Start reading here.
 
-A script has no file that executors could import. So its *definitions*, the functions and classes with the
-global variables that they use, are pickled. They refer to each other: a flag says that a table is loaded, and
-two models hold one parameter. An executor that kept some and replaced others would have a state that the
-program never had.
+A script has no file that executors could import. So its *definitions*, the functions and classes, are pickled
+with the global variables that they use.
 
-1. A *version* is the pickle of a function, of the definitions in a call's arguments, and of all variables
-   that they reach (`function_code.py`). It is registered as a function of its own.
-2. An executor loads it into a new namespace, with new classes, and never patches it. If the program changes
-   any of it, or an argument needs more, that is another version (`client/uploads/registration.py`).
+1. A *version* is a function with the definitions in a call's arguments, and with all variables that they
+   reach (`function_code.py`). It is registered as a function of its own. If the program changes any of it, or
+   an argument needs more, that is another version (`client/uploads/registration.py`).
+2. Each variable and definition is pickled by itself (`variables.py`). An executor's process has one namespace
+   for the script, and assigns only what differs from its earlier versions (`executor/code/mirror.py`).
 3. An argument only names its definitions. This module pickles it, and collects what it needs.
 4. Futures and shared values were pickled before the call, with their code. Each knows which definitions it
    may contain, and the call's version gets these, too. They load as that version's
    (`serialization/unpickling.py`). So do the arguments of jobs, which other programs must be able to read.
-
-The program's modules exist once in a process. For their variables see `variables.py`.
 """
 
 from __future__ import annotations
@@ -29,9 +26,10 @@ from types import CellType, CodeType, FunctionType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from ray_sched.code.bindings import MISSING
 from ray_sched.code.byte_code import codes_in, uses_of
 from ray_sched.code.captured import CACHED, CONSTANTS, Captured, is_code
-from ray_sched.code.variables import ModuleValues, has_identity
+from ray_sched.code.contents import has_identity
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.runtime import placeholders
 from ray_sched.serialization import own_modules, pickling, unpickling
@@ -126,6 +124,15 @@ def has_defaults_by_value(function: Any) -> bool:
     return is_own and not CONSTANTS.issuperset(map(type, defaults)) and not pickling.home_of(function)
 
 
+def _module_objects(function: FunctionType) -> pickling.References:
+    """Return the mutable objects in the global variables of modules that a function reaches."""
+    return {
+        id(value): (place.module, place.name)
+        for place, value in Captured(function).variables.items()
+        if not place.owner and value is not MISSING and type(value) not in CONSTANTS and not is_code(value)
+    }
+
+
 class _ArgumentPickler(pickling.ByName):
     def __init__(self, protocol: int, buffers: list[memoryview] | None) -> None:
         super().__init__(protocol, pickling.collecting(buffers))
@@ -135,8 +142,7 @@ class _ArgumentPickler(pickling.ByName):
         if not is_code(obj):
             return super().reducer_override(obj)
         if has_defaults_by_value(obj):
-            values = ModuleValues(Captured(obj), {}, may_split=True)
-            self.references = {**self.references, **values.references}
+            self.references = {**self.references, **_module_objects(obj)}
             pickling.note_code(frozenset([obj]))  # its template has no default values
         if is_definition(obj) and may_name.get():
             self.named.append(obj)

@@ -1,8 +1,8 @@
 """The message that registers a function: its code, and what the code needs.
 
-A function that uses the program's own modules is there twice. `Value.named` refers to these modules, whose
-source files executors get (see `code/sources.py`). `Value.body` contains their code, as far as that can be
-pickled: for Cloudburst executors, and for executors on which the modules cannot be imported.
+A function that uses the program's variables or modules is there twice. `Value.named` refers to these: see
+`variables.py` and `sources.py`. `Value.body` contains them, as far as they can be pickled: for Cloudburst
+executors, and for executors on which the modules cannot be imported.
 """
 
 from __future__ import annotations
@@ -16,13 +16,16 @@ from types import FunctionType
 from typing import Any, Final
 
 from ray_sched.code import definitions, process_objects, sources
+from ray_sched.code.bindings import parts_of
+from ray_sched.code.byte_code import uses_of
 from ray_sched.code.captured import CACHED, Captured
 from ray_sched.code.changed_code import with_changed_code
 from ray_sched.code.contents import ChangeCounts
+from ray_sched.code.identities import is_definition
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.source_lines import lines_of
 from ray_sched.code.surroundings import log_levels, own_process_key
-from ray_sched.code.variables import MEMBERS, MUTABLE, ModuleValues
+from ray_sched.code.variables import VersionPickler
 from ray_sched.core.catalog.registry import FUNCTIONS, PROGRAM, RUN
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, OtherPythonError
 from ray_sched.runtime import needs
@@ -70,10 +73,11 @@ def build_function(
     sources.need(captured.imports)
     captured = with_changed_code(captured)
     program = sources.current()
+    changes = changes or ChangeCounts(captured)
     process_objects.watch()
     try:
         with using(pickling.met_code, met), needs.collecting() as needed:
-            value = _pickled(body, name, captured, large, code, changes or ChangeCounts(captured))
+            value = _pickled(body, name, captured, large, code, changes)
         names = {} if expires else names_in(annotated or body)
         signature = "" if expires else signature_of(body, names, own_process_key(surroundings))
         value.annotation_names.update(_pickles_of(names))
@@ -83,10 +87,14 @@ def build_function(
         raise InvalidArgumentError(
             f"function {name!r} cannot be pickled: {type(error).__name__}: {error}"
         ) from error
+    finally:
+        changes.free_walks()
     value.setup = _setup_by_name(body)
     value.lines.extend(lines_of(captured.functions))
-    if captured.may_keep_state or program.has_modules:  # the next run must not see what this one leaves
-        value.variables.add(name=RUN, value=program.run.encode())
+    if captured.may_keep_state or program.has_modules or value.HasField("mirror"):
+        # A function with `setup` does not load its model again because the script has edited other code.
+        run = sources.namespace().partition(".")[0] if _keeps_state(body) else sources.namespace()
+        value.variables.add(name=RUN, value=run.encode())
     value.surroundings = surroundings
     value.log_levels.update(log_levels())
     message = cb.Function(name=name, signature=signature, expires=expires)
@@ -113,33 +121,66 @@ def _pickled(
     changes: ChangeCounts,
 ) -> cb.Value:  # fmt: skip
     """Return a version: a function with further code and all variables. Raises what pickling them raises."""
-    has_array = captured.largest_buffer_bytes >= LARGE_BYTES  # only protocol 5 does not copy it
-    with using(pickling.met_code, None):
-        modules = ModuleValues(captured, changes.counts, may_split=large is not None)
-    counts = {captured.names[key]: count for key, count in changes.counts.items()}
-    parts = {**(definitions.parts_for(code) if code else {}), "changes": counts}
+    parts = definitions.parts_for(code) if code else {}
+    root, may_split = _with_parts(body, parts), large is not None
+    if not _has_bindings(captured):
+        return _in_one_pickle(root, name, captured, large)
+    version = VersionPickler(captured, changes, may_split=may_split)
+    value = version.pickle(root, keeps_state=_keeps_state(body), has_arguments=bool(parts.get("arguments")))
+    is_small = value.ByteSize() <= MAX_TWICE and not version.pieces
+    if not (is_small or may_split or version.needs_modules or value.variables):
+        return _in_one_pickle(root, name, captured, None)  # Cloudburst executors may have to load it
+    value.mirror.is_alone = _keeps_state(body)
+    value.mirror.is_from_executor = sources.given is not None
+    value.mirror.only_reads = _only_reads(captured)
+    return _completed(value, root, name, version.pieces, large, is_small=is_small)
+
+
+def _has_bindings(captured: Captured) -> bool:
+    """Return whether a function reaches anything of the program that could outlast a call."""
+    if captured.namespaces or captured.owners or captured.classes or captured.caches or captured.checksums:
+        return True
+    return any(is_definition(each) and parts_of(each) for each in captured.functions)
+
+
+def _only_reads(captured: Captured) -> bool:
+    """Return whether a function's code shows no sign of keeping anything for later calls."""
+    uses = [uses_of(each.__code__) for each in captured.functions]
+    may_mutate = not captured.is_constant and any(each.may_mutate for each in uses)
+    return not (captured.caches or may_mutate or any(each.assigned for each in uses))
+
+
+def _keeps_state(body: Any) -> bool:
+    """Return whether a function is a class, or has a `setup`."""
     served = getattr(body, "function", None)
-    keeps_state = isinstance(body, tuple) or (isinstance(served, Served) and served.setup is not None)
-    parts["is_mutable"], may_change_modules = (False, False) if keeps_state else modules.mutable_parts
-    while True:
-        pieces: list[Piece] = []
-        file = None if large is None else Pieces(pieces)
-        on_buffer = file.on_buffer if file and has_array else None
-        pickler = pickling.ByName(5 if on_buffer else PROTOCOL, on_buffer, file)
-        pickler.references = modules.references
-        pickled = pickler.dumps(_with_parts(body, parts | {"module_values": modules.with_script}))
-        if not modules.join_script(pickler):
-            break
-    sent = modules.entries(pieces) | ({MUTABLE: MEMBERS} if may_change_modules else {})
-    if not (pickler.needs_modules or sent or pieces):
+    return isinstance(body, tuple) or (isinstance(served, Served) and served.setup is not None)
+
+
+def _in_one_pickle(root: Any, name: str, captured: Captured, large: list[Piece] | None) -> cb.Value:
+    """Return a version that loads into a namespace of its own."""
+    pieces: list[Piece] = []
+    file = None if large is None else Pieces(pieces)
+    has_array = captured.largest_buffer_bytes >= LARGE_BYTES  # only protocol 5 does not copy it
+    on_buffer = file.on_buffer if file and has_array else None
+    pickler = pickling.ByName(5 if on_buffer else PROTOCOL, on_buffer, file)
+    pickled = pickler.dumps(root)
+    if not (pickler.needs_modules or pieces):
         return cb.Value(body=pickled)
-    value = cb.Value(named=pickled, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])
-    value.data_bytes = sum(len(piece.content) for piece in pieces)
+    is_small = len(pickled) <= MAX_TWICE and not pieces
+    return _completed(cb.Value(named=pickled), root, name, pieces, large, is_small=is_small)
+
+
+def _completed(
+    value: cb.Value, root: Any, name: str, pieces: list[Piece], large: list[Piece] | None, *, is_small: bool
+) -> cb.Value:
+    """Add the pieces of a version to `large`. Give a small one a second pickle that contains all its code."""
+    unique = {piece.name: piece for piece in pieces}.values()
+    value.data_bytes = sum(len(piece.content) for piece in unique)
     if large is not None:
-        large += pieces
-    if len(pickled) <= MAX_TWICE and not pickling.executors_python and not pieces:
+        large += unique
+    if is_small and not pickling.executors_python:
         with using(pickling.met_code, None):
-            value.body = _with_code(_with_parts(body, parts), name)
+            value.body = _with_code(root, name)
     return value
 
 

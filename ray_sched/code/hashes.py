@@ -10,7 +10,8 @@ from inspect import ismemberdescriptor
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
-from ray_sched.code.captured import CACHED, HasFunction, attribute_of, is_imported, parts_of
+from ray_sched.code.bindings import parts_of
+from ray_sched.code.captured import CACHED, HasFunction, attribute_of, is_imported
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.serialization import pickling
 from ray_sched.serialization.own_modules import is_own

@@ -40,6 +40,12 @@ class Pieces:
         self._pieces: list[bytes | str] = []
         self._buffers: list[str] = []
 
+    @classmethod
+    def of(cls, body: bytes, large: list[Piece]) -> bytes:
+        """Add a whole pickle to `large`, and return a small one that loads it."""
+        (pieces := cls(large)).write(body)
+        return pieces.getvalue()
+
     def on_buffer(self, buffer: pickle.PickleBuffer) -> bool:
         """Return whether an array of protocol 5 stays in the pickle. Executors map the others."""
         if len(view := buffer.raw()) < LARGE_BYTES:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ast
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -46,3 +48,28 @@ def _register(shell: Any, callback: Callable[[], None]) -> None:
             callback()
 
     shell.events.register("pre_run_cell", before_cell)
+
+
+def on_constants(callback: Callable[[list[str]], None]) -> None:
+    """Call a function before each cell, with the variables to which it assigns a constant. Idempotent."""
+    if (shell := _shell()) is not None:
+        _register_for_constants(shell, callback)
+
+
+@cache
+def _register_for_constants(shell: Any, callback: Callable[[list[str]], None]) -> None:
+    def before_cell(info: Any) -> None:
+        with suppress(SyntaxError, ValueError):  # the shell reports it
+            callback([*_assigned_constants(ast.parse(shell.transform_cell(info.raw_cell)))])
+
+    shell.events.register("pre_run_cell", before_cell)
+
+
+def _assigned_constants(cell: ast.Module) -> Iterator[str]:
+    for statement in cell.body:
+        if isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None:
+            values = statement.value.elts if isinstance(statement.value, ast.Tuple) else [statement.value]
+            if any(isinstance(each, ast.Constant) for each in values):
+                for target in statement.targets if isinstance(statement, ast.Assign) else [statement.target]:
+                    names = target.elts if isinstance(target, ast.Tuple) else [target]
+                    yield from (each.id for each in names if isinstance(each, ast.Name))

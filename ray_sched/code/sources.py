@@ -67,7 +67,7 @@ class Sources(NamedTuple):
     archive: bytes
     has_modules: bool = False
     run: str = ""
-    """Identifies this run of the program. Each run has its own modules and global variables on executors."""
+    """On an executor: the `namespace` of the running function."""
     left_out: tuple[str, ...] = ()
     """The data files of the program's packages that the archive lacks."""
     surroundings: bytes = b""
@@ -100,6 +100,7 @@ _PROCESS_BEGAN_NS: Final = int((process_began() + 0.01) * 1e9)  # Linux rounds t
 _lock = new_lock()
 _edits = 0
 """How often `_collect_if_edited` has found an edit."""
+_namespace = 0
 _collected: dict[Path, tuple[int, int]] = {}
 """The Python files of the latest archive, each with the time of its last change and its size."""
 _needed: set[str] = set()
@@ -113,7 +114,18 @@ def version() -> tuple[Any, ...]:
     """Return a value that changes with the folder, the modules and the command line. Each call runs this."""
     if given is not None:
         return given.digest, given.run, given.surroundings
-    return working_directory(), own_modules.find(), len(_needed), _edits, *sys.argv
+    return working_directory(), own_modules.find(), len(_needed), _edits, _namespace, *sys.argv
+
+
+def start_namespace() -> None:
+    """Note that the script has replaced code, so that its later calls need a new namespace on executors."""
+    global _namespace
+    _namespace += 1
+
+
+def namespace() -> str:
+    """Return the name of the script's namespace on executors: the run, a dot, and a number."""
+    return f"{_RUN}.{_namespace}" if given is None else given.run
 
 
 def current() -> Sources:
@@ -123,7 +135,7 @@ def current() -> Sources:
         _archives[given.digest] = given.archive
         return given
     with _lock:
-        known = version()
+        known = (*version()[:4], *sys.argv)
         if _latest is None or _latest[0] != known:
             notebook.on_autoreload(_collect_if_edited)
             _latest = known, _collect(folder=known[0])
@@ -363,4 +375,4 @@ def pack(manifest: Manifest, files: dict[str, Path], import_folders: dict[str, s
                     f"the program's own modules take more than {MAX_BYTES / 1e6:,.0f} MB: install large "
                     "packages where the executors run"
                 )
-    return Sources(digest.hexdigest()[:16], buffer.getvalue(), bool(manifest.origins), _RUN)
+    return Sources(digest.hexdigest()[:16], buffer.getvalue(), bool(manifest.origins))

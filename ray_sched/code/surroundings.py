@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ray_sched.code import initializers, sources, standard_settings
-from ray_sched.core.catalog.process_keys import HALF
+from ray_sched.core.generated_names import HALF
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -35,7 +35,7 @@ PACKAGE_FOLDER: Final = os.path.dirname(ray_sched.__file__) + os.sep
 MAX_TRACEBACK: Final = 20_000
 """The most characters of a traceback. Of a longer one, the end is sent."""
 MAX_LINE: Final = MAX_TRACEBACK // 2
-_HASH: Final = re.compile(GENERATED_MARK + r"[0-9a-f]{12}(?:\Wb\d+w\d+r\d+p\w*)?")
+_HASH: Final = re.compile(GENERATED_MARK + r"[0-9a-f]{12}(?:-[0-9a-f]+)*(?:\Wb\d+w\d+r\d+p\w*)?")
 """The generated part of a name. It may end with the function's settings."""
 
 

@@ -75,6 +75,8 @@ made_by: Final[WeakKeyDictionary[Any, tuple[Callable[..., Any], Any]]] = WeakKey
 """For some functions of this package: the function that makes each, and its argument."""
 dumps_argument: Callable[[Any, int, list[memoryview] | None], bytes] | None = None
 """Pickles an argument for a function of the same program. `code/definitions.py` provides this function."""
+without_loaded_state: Callable[[Any, dict[str, Any], bool], dict[str, Any]] | None = None
+"""On an executor: filters the variables of a script's definition in a result. See `script_module.py`."""
 
 
 def by_value(call: Callable[..., Any], make: Callable[[Any], Any], argument: Any) -> Callable[..., Any]:
@@ -104,11 +106,15 @@ def dumps(
         return dumps_argument(obj, protocol, buffers)
     if not by_name:
         try:
-            return dumps_with_code(obj, protocol, collecting(buffers), keeps_files=is_argument)
+            pickler = _WithCode(protocol, collecting(buffers), keeps_files=is_argument)
+            pickler.is_result = not is_argument
+            return pickler.dumps(obj)
         except Exception:
             if not own_modules.tops():
                 raise
-    return ByName(protocol, collecting(buffers), keeps_files=is_argument).dumps(obj)
+    pickler = ByName(protocol, collecting(buffers), keeps_files=is_argument)
+    pickler.is_result = not is_argument
+    return pickler.dumps(obj)
 
 
 def collecting(buffers: list[memoryview] | None) -> OnBuffer | None:
@@ -243,6 +249,9 @@ class _WithCode(Pickler):
         keeps_files: Whether a memmap stands for its file: see `serialization/arrays.py`.
     """
 
+    is_result = False
+    """Whether it writes a result or a stored value."""
+
     def __init__(
         self, protocol: int, on_buffer: OnBuffer | None = None, file: Any = None, *, keeps_files: bool = True
     ) -> None:
@@ -287,7 +296,7 @@ class _WithCode(Pickler):
         note_code(obj)
         make, arguments, (attributes, state), *rest = reduced
         if isinstance(obj, type):
-            attributes = self._imported(_attributes_of(obj, attributes))
+            attributes = self._imported(self._needed(obj, obj, _attributes_of(obj, attributes)))
             if members := member_attributes(obj):
                 state = {ENUM_MEMBERS: members}
             arguments = _constructor_arguments(obj, arguments, by_name=isinstance(self, ByName))
@@ -296,11 +305,16 @@ class _WithCode(Pickler):
         used = state["__globals__"] | {name: obj.__globals__[name] for name in of_classes}
         state = {
             **state,
-            "__globals__": self._imported(used),
+            "__globals__": self._imported(self._needed(obj, obj.__globals__, used)),
             "__defaults__": obj.__defaults__ and tuple(map(self._stand_in, obj.__defaults__)),
             "__kwdefaults__": obj.__kwdefaults__ and self._imported(obj.__kwdefaults__),
         }
         return make, arguments, (attributes, state), *rest
+
+    def _needed(self, definition: Any, holder: Any, variables: dict[str, Any]) -> dict[str, Any]:
+        if without_loaded_state is None or not self.is_result or definition.__module__ != "__main__":
+            return variables
+        return without_loaded_state(holder, variables, isinstance(self, ByName) and is_named(definition))
 
     def _imported(self, variables: dict[str, Any]) -> dict[str, Any]:
         return {name: self._stand_in(value) for name, value in variables.items()}

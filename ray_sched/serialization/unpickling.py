@@ -47,7 +47,7 @@ executor."""
 
 @dataclass(eq=False)
 class Version:
-    """The definitions that an executor has loaded from the pickle of one function."""
+    """The definitions that a function has on an executor. Other versions may have the same ones."""
 
     is_private: bool = False
     """Whether only the function's own program calls it, so that it is as recent as each call."""
@@ -57,26 +57,31 @@ class Version:
     """The script's functions and classes by their qualified names."""
     namespaces: dict[CodeType, dict[str, Any]] = field(default_factory=dict)
     """The global variables for the code of each function, including inner functions."""
+    definitions: list[Any] = field(default_factory=list)
+    """The code that the arguments need."""
     arguments: list[Any] = field(default_factory=list)
     """The arguments that have an object in common with a variable."""
     module_values: Mapping[str, Any] = field(default_factory=dict)
-    """The variables of modules that have an object in common with the script."""
-    changes: Mapping[str, int] = field(default_factory=dict)
-    """How often the program had changed each variable: see `code/contents.py`."""
+    """Up to 0.8.0: the variables of modules that have an object in common with the script."""
     copies: WeakValueDictionary[str, Any] = field(default_factory=WeakValueDictionary)
     """What values have brought besides: classes by their identities, and the script's code by its names."""
     uses: int = 0
     """Grows whenever a value loads with one of the definitions."""
     is_spent: bool = False
     """Whether a call has taken the `arguments`, so that the next one needs a new load."""
-    is_mutable: bool = False
-    """Whether calls may change its variables or classes."""
-    waiting_calls: int = 0
-    """How many threads of its calls wait for nested calls. These get a new load if it `is_mutable`."""
-    after_overlap: Callable[[float], None] | None = None
-    """Warns if overlapping calls have left a state that spans modules and script: see `check_overlap`."""
-    values_of_modules: Callable[[], Mapping[str, Any]] = dict
-    """Returns the variables of the program's modules whose sent values differ from those of the import."""
+    aliases: dict[tuple[str, str], Any] = field(default_factory=dict)
+    """The script's type aliases, by their names and meanings."""
+    object_at: Callable[[str, int], Any] | None = None
+    """Returns an object in another pickle of the message, for a persistent id."""
+    namespace: Any = None
+    variables: Any = None
+    """On an executor: the function's `Namespace`, and its `FunctionVariables`."""
+
+    def include(self, other: Version) -> None:
+        """Add the definitions of another pickle."""
+        self.classes.update(other.classes)
+        self.named.update(other.named)
+        self.namespaces.update(other.namespaces)
 
     def add_code(self, code: CodeType, namespace: dict[str, Any]) -> None:
         self.namespaces[code] = namespace
@@ -109,10 +114,9 @@ def whole(parts: Mapping[str, Any], key: str) -> Any:
         for each in parts.get("definitions", ()):
             if type(each := getattr(each, "__wrapped__", each)) is FunctionType:  # perhaps one of a module
                 version.add_code(each.__code__, each.__globals__)
+        version.definitions = parts.get("definitions", [])
         version.arguments = parts.get("arguments", [])
         version.module_values = parts.get("module_values", {})
-        version.changes = parts.get("changes", {})
-        version.is_mutable = parts.get("is_mutable", False)
     return parts[key]
 
 
@@ -120,6 +124,7 @@ def own_alias(sent: Mapping[str, Any], meaning: str) -> Any:
     """Return the script's type alias with the name and the meaning of a copy. Pickles refer to this."""
     copy = sent[meaning]
     if (new := _loading.get()) is not None:
+        copy = new.aliases.setdefault((copy.__name__, meaning), copy)
         new.named.setdefault(copy.__name__, copy)
         return copy
     own = pickling.find_in(sys.modules["__main__"], copy.__name__)
@@ -133,7 +138,7 @@ def load(body: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
 
     Raises OtherPythonError if the object needs bytecode of another Python, and what unpickling raises.
     """
-    if len(body) < 32 or not _may_have_code(body):
+    if (len(body) < 32 or not _may_have_code(body)) and _loading.get() is None:
         return pickle.loads(body, buffers=buffers)
     if python := other_python_in([body]):
         unpickler: _Unpickler = _ForeignUnpickler(python, io.BytesIO(body), buffers=buffers)
@@ -186,6 +191,11 @@ class _Unpickler(pickle.Unpickler):
         """The classes and functions whose sent state is ignored."""
         self._joined: set[FunctionType] = set()
         """The functions that use the variables of the running version."""
+
+    def persistent_load(self, reference: Any) -> Any:
+        if self._new is None or self._new.object_at is None:
+            raise pickle.UnpicklingError("a persistent id is not supported")
+        return self._new.object_at(*reference)
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
@@ -279,9 +289,8 @@ class _Unpickler(pickle.Unpickler):
         else:
             cls = version.copies.get(identity) or make(*first, None, spare)  # cloudpickle does not track it
             pickling.received_classes[cls] = identity
-            if self._new is None:
-                version.copies[identity] = cls
-                self._count_use()
+            version.copies[identity] = cls
+            self._count_use()
         if self._new is not None:
             self._new.classes[identity] = cls
         if not marks.get(pickling.IS_LOCAL) and (cls not in self._existing or self._new):
@@ -337,7 +346,8 @@ class _ForeignUnpickler(_Unpickler):
             made = {
                 id(each) for each in (*self._functions, *self._made.values()) if each not in self._existing
             }
-            self._code.check_unused([loaded, self._new], made)
+            named = [*self._new.named.values()] if self._new else []
+            self._code.check_unused([loaded, named], made)
         return loaded
 
     def find_class(self, module: str, name: str) -> Any:

@@ -444,12 +444,6 @@ def stored_value(body: bytes) -> cb.Value:
     return cb.Value(named=body) if body[:1] == b"\x80" else parse(cb.Value, body)
 
 
-def loads_stored(body: bytes) -> Any:
-    """Return a stored function. Raises what `stored_value` and unpickling raise."""
-    value = stored_value(body)
-    return unpickling.load(value.named) if value.named and not value.body else from_value(value)
-
-
 def _unpickle(body: bytes | memoryview, load: Callable[[Any], Any] = unpickling.load) -> Any:
     try:
         return load(body)

@@ -169,7 +169,7 @@ class Variable(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Value(_message.Message):
-    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "lines", "surroundings", "log_levels", "needs", "items", "joined", "joint", "blob", "input", "parts")
+    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "lines", "surroundings", "log_levels", "needs", "mirror", "items", "joined", "joint", "blob", "input", "parts")
     class AnnotationNamesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -200,6 +200,7 @@ class Value(_message.Message):
     SURROUNDINGS_FIELD_NUMBER: _ClassVar[int]
     LOG_LEVELS_FIELD_NUMBER: _ClassVar[int]
     NEEDS_FIELD_NUMBER: _ClassVar[int]
+    MIRROR_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     JOINT_FIELD_NUMBER: _ClassVar[int]
@@ -222,13 +223,70 @@ class Value(_message.Message):
     surroundings: bytes
     log_levels: _containers.ScalarMap[str, int]
     needs: _containers.RepeatedScalarFieldContainer[str]
+    mirror: Mirror
     items: int
     joined: _containers.RepeatedScalarFieldContainer[int]
     joint: bytes
     blob: BlobRef
     input: str
     parts: _containers.RepeatedCompositeFieldContainer[Part]
-    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., lines: _Optional[_Iterable[_Union[SourceLines, _Mapping]]] = ..., surroundings: _Optional[bytes] = ..., log_levels: _Optional[_Mapping[str, int]] = ..., needs: _Optional[_Iterable[str]] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ...) -> None: ...
+    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., lines: _Optional[_Iterable[_Union[SourceLines, _Mapping]]] = ..., surroundings: _Optional[bytes] = ..., log_levels: _Optional[_Mapping[str, int]] = ..., needs: _Optional[_Iterable[str]] = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ...) -> None: ...
+
+class Mirror(_message.Message):
+    __slots__ = ("variables", "values", "definitions", "is_alone", "is_from_executor", "has_caches", "only_reads")
+    VARIABLES_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    DEFINITIONS_FIELD_NUMBER: _ClassVar[int]
+    IS_ALONE_FIELD_NUMBER: _ClassVar[int]
+    IS_FROM_EXECUTOR_FIELD_NUMBER: _ClassVar[int]
+    HAS_CACHES_FIELD_NUMBER: _ClassVar[int]
+    ONLY_READS_FIELD_NUMBER: _ClassVar[int]
+    variables: _containers.RepeatedCompositeFieldContainer[Variable]
+    values: _containers.RepeatedCompositeFieldContainer[SentValue]
+    definitions: _containers.RepeatedCompositeFieldContainer[SentDefinition]
+    is_alone: bool
+    is_from_executor: bool
+    has_caches: bool
+    only_reads: bool
+    def __init__(self, variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., values: _Optional[_Iterable[_Union[SentValue, _Mapping]]] = ..., definitions: _Optional[_Iterable[_Union[SentDefinition, _Mapping]]] = ..., is_alone: bool = ..., is_from_executor: bool = ..., has_caches: bool = ..., only_reads: bool = ...) -> None: ...
+
+class SentValue(_message.Message):
+    __slots__ = ("key", "body", "home", "has_state", "has_code", "is_argument", "data_bytes")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    HOME_FIELD_NUMBER: _ClassVar[int]
+    HAS_STATE_FIELD_NUMBER: _ClassVar[int]
+    HAS_CODE_FIELD_NUMBER: _ClassVar[int]
+    IS_ARGUMENT_FIELD_NUMBER: _ClassVar[int]
+    DATA_BYTES_FIELD_NUMBER: _ClassVar[int]
+    key: str
+    body: bytes
+    home: str
+    has_state: bool
+    has_code: bool
+    is_argument: bool
+    data_bytes: int
+    def __init__(self, key: _Optional[str] = ..., body: _Optional[bytes] = ..., home: _Optional[str] = ..., has_state: bool = ..., has_code: bool = ..., is_argument: bool = ..., data_bytes: _Optional[int] = ...) -> None: ...
+
+class SentDefinition(_message.Message):
+    __slots__ = ("identity", "skeleton", "state", "digest", "code", "values", "is_globals", "is_named")
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    SKELETON_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    IS_GLOBALS_FIELD_NUMBER: _ClassVar[int]
+    IS_NAMED_FIELD_NUMBER: _ClassVar[int]
+    identity: str
+    skeleton: bytes
+    state: bytes
+    digest: str
+    code: str
+    values: _containers.RepeatedScalarFieldContainer[str]
+    is_globals: bool
+    is_named: bool
+    def __init__(self, identity: _Optional[str] = ..., skeleton: _Optional[bytes] = ..., state: _Optional[bytes] = ..., digest: _Optional[str] = ..., code: _Optional[str] = ..., values: _Optional[_Iterable[str]] = ..., is_globals: bool = ..., is_named: bool = ...) -> None: ...
 
 class SentSurroundings(_message.Message):
     __slots__ = ("argv", "env", "settings", "initializer")

@@ -28,7 +28,7 @@ PROGRAMS = {
 import pairs
 for make in pair, pairs.pair:
     put, get = make()
-    same(lambda: (put(4), get()))
+    same(lambda: (put(4), get(), put(0)))
     same(apply, lambda both: (both[0](5), both[1]()), make())
 pairs.put, pairs.get = pairs.pair()
 same(lambda: (pairs.put(6), pairs.get()))

@@ -62,23 +62,19 @@ import closures
 for type(closures.in_class).held in 1, 2:
     same(lambda: closures.in_class())
 """,
-    "a result that a call has left in a module's object": """
+    "a result that a call has left in a cache within a module's object": """
 import lazy
-ways = [
-    lambda: lazy.loader(), lambda: lazy.decorated(), lambda: lazy.table["read"](), lambda: lazy.service.get(),
-    lambda: vars(lazy.local).setdefault("size", lazy.size),
-]
-for way in ways:
+for way in lambda: lazy.table["read"](), lambda: lazy.service.get():
     for lazy.size in 2, 3, 1:
-        assert call(way) == call(way) == lazy.size, ways.index(way)
+        assert call(way) == call(way) == lazy.size
 """,
     "an import in a call adds to an object that cannot be sent": """
 import lazy
 def names():
     import more_locks
-    return lazy.size, [*lazy.locks]
-for lazy.size in 2, 3:
-    assert call(names) == (lazy.size, ["first", "second"])
+    return [*lazy.locks]
+for settings.scale in 2, 3:
+    assert call(lambda: (settings.scale, names())) == (settings.scale, ["first", "second"])
 """,
     "imports change another module's variables": """
 import formats, with_csv, with_xml

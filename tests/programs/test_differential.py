@@ -17,6 +17,7 @@ from hypothesis import Phase, given, note, settings
 from hypothesis import strategies as st
 
 from tests.programs.conftest import SCRIPTS, Program
+from tests.programs.scripts.differential import tally
 
 pytestmark = pytest.mark.slow
 
@@ -120,14 +121,21 @@ def test_random_definitions_give_the_local_results(program: Program) -> None:
         assert shown == f"0 of {steps} steps warned\n"
 
 
-@pytest.mark.nightly
-def test_random_programs_give_the_results_of_a_forked_pool(program: Program) -> None:
-    """For 5,000 steps: PROGRAM_SEEDS=50 pytest -s --timeout 0 -k random_programs."""
-    program.copy(SCRIPTS / "differential/random_programs.py")
-    seeds = os.environ.get("PROGRAM_SEEDS")
-    for seed in range(int(seeds or 2)):
-        steps = 100 if seeds else 20
-        with program.start("-B", "main.py", str(seed), str(steps)) as process:
-            shown, details = process.communicate()
-        print(shown, end="")
-        assert shown == f"{steps} right, 0 wrong, 0 warned, 0 failed\n", details
+@pytest.mark.parametrize("seed", range(int(os.environ.get("PROGRAM_SEEDS", "1"))))
+def test_random_programs_give_the_serial_results_and_load_nothing_twice(program: Program, seed: int) -> None:
+    """For 5,000 steps: PROGRAM_SEEDS=50 pytest --timeout 0 -k random_programs."""
+    steps = 100 if "PROGRAM_SEEDS" in os.environ else 30
+    runs = []
+    for way in "serial", "group":
+        files = {"main.py": "random_programs.py", "tally.py": "tally.py"}
+        program.write(
+            {f"{way}/{name}": (SCRIPTS / "differential" / each).read_text() for name, each in files.items()}
+        )
+        program.write({f"{way}/rows.txt": "", f"{way}/loads.jsonl": ""})
+        with program.start("-B", "main.py", str(seed), str(steps), way, cwd=program.folder / way) as process:
+            shown, errors = process.communicate()
+        assert (errors, process.returncode) == ("", 0)
+        runs.append((shown.splitlines(), (program.folder / way / "rows.txt").read_text().count("row")))
+    assert runs[1] == runs[0] and len(runs[0][0]) == steps
+    loads = (program.folder / "group/loads.jsonl").read_text().splitlines()
+    assert loads and tally.needless(loads) == []

@@ -248,3 +248,21 @@ def test_cells_work_like_a_module(kernel: Kernel, script: str) -> None:
             kernel.write(name, (SCRIPTS / name).read_text())
     for cell in (SCRIPTS / script).read_text().split("# %% ")[1:]:
         kernel.run(f"# {cell}")
+
+
+def test_a_model_stays_until_a_cell_edits_or_resets_it(kernel: Kernel) -> None:
+    define = """
+_model = None
+def model():
+    global _model
+    _model = _model or (NAME, os.urandom(8))
+    return _model
+"""
+    show = "print(*on_one_executor(functools.partial(lambda threshold: model(), {})))"
+    kernel.run("import functools\nversion = 1\n" + define.replace("NAME", "'old'"))
+    assert (first := kernel.run(show.format(1))) == kernel.run(show.format(2))
+    kernel.run(define.replace("NAME", "version"))
+    assert (second := kernel.run(show.format(1))) == kernel.run(show.format(2))
+    kernel.run("version, _model = 2, None")
+    assert (third := kernel.run(show.format(1))) == kernel.run(show.format(2))
+    assert [each.split()[0] for each in (first, second, third)] == ["old", "1", "2"]

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.code.captured import Place
+from ray_sched.code.bindings import Place
 from ray_sched.code.changed_code import checksum_of
 from ray_sched.runtime.around import with_around
 from ray_sched.serialization import pickling, unpickling

@@ -23,6 +23,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 
 def fingerprint_of(captured: Captured) -> str:
     """Return the hash of a function and of everything that it refers to."""
+    if captured.words:  # an unrelated variable with the name of a word must not make a keyed call run twice
+        captured = Captured(*captured.roots, follows_words=False)
     parts = {*map(_value, captured.roots), *_references(captured)}
     return hashlib.sha256("\n".join(sorted(parts)).encode()).hexdigest()[:16]
 
@@ -98,7 +100,8 @@ def _argument(
             return ArgumentHash("", "")
         pickled = argument.SerializeToString(deterministic=True)  # only executors can read it
         return ArgumentHash(hashlib.sha256(pickled).hexdigest(), NO_HASH)
-    return ArgumentHash("\n".join([digest, *sorted(_references(Captured(*code)))]), shortened(digest))
+    references = _references(Captured(*code, follows_words=False))
+    return ArgumentHash("\n".join([digest, *sorted(references)]), shortened(digest))
 
 
 def _object_in(argument: cb.Value) -> Any:

@@ -34,8 +34,8 @@ from ray_sched.code.large_variables import Piece
 from ray_sched.code.surroundings import own_process_key
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
-from ray_sched.core.catalog.process_keys import generated_name
 from ray_sched.core.catalog.registry import FUNCTIONS
+from ray_sched.core.generated_names import generated_name
 from ray_sched.runtime import nesting, program_warnings
 from ray_sched.runtime.needs import Hold, Needs, noted
 from ray_sched.runtime.served import Served
@@ -66,14 +66,21 @@ class Snapshot:
         function: Any,
         captured: Captured | None = None,
         checked: Captured | None = None,
+        *,
+        is_built: bool = False,
     ) -> None:
-        """`captured` is what the function refers to. The caller checks `checked` for changes itself."""
+        """`captured` is what the function refers to. The caller checks `checked` for changes itself.
+
+        With `is_built`, the caller passes `changes` to `build_function`.
+        """
         captured = captured or Captured(function)
         self._version = client.environment.version
+        self.changes = ChangeCounts(captured)  # it may start a new namespace, which is a part of the version
+        if not is_built:
+            self.changes.free_walks()
         self._program = self._version()
         self._is_checked = checked is captured
         self.captured = captured
-        self.changes = ChangeCounts(captured)
         self.pickled_code: set[Any] = set()
         """The `pickling.met_code` of the function."""
         objects = [
@@ -309,7 +316,9 @@ class Registration:
         if self._snapshot is not None and not self.is_private:
             self._snapshot.warn_if_calls_wait(self._client, self.title)
         captured = self._captured or captured_with(self.function, self._code)
-        snapshot = Snapshot(self._client, self.function, captured, self._captured or self._checked)
+        snapshot = Snapshot(
+            self._client, self.function, captured, self._captured or self._checked, is_built=True
+        )
         met: list[Any] = []
         self._recursive_name = ""  # each version needs a name of its own
         may_split = self.is_private and self._client.peer.splits_code
@@ -341,18 +350,27 @@ class Registration:
         is_small &= self._settings == NO_SETTINGS
         self._calls_with_body = CALLS_WITH_BODY if is_small and not self._recursive_name else 0
         if self.is_private:
-            message.name = self._recursive_name or self._generated(hashlib.sha256(body).hexdigest())
+            message.name = self._recursive_name or self._generated(
+                hashlib.sha256(body).hexdigest(), _code_hash(captured)
+            )
         self._snapshot, self._captured = snapshot, None
         snapshot.pickled_code.update(met)
         self._versions.clear()
         self.result_code.update(in_results(snapshot.captured))
         return message
 
-    def _generated(self, digest: str) -> str:
-        name = generated_name(self.title, digest, own_process_key(self._client.environment.surroundings()))
+    def _generated(self, digest: str, code: str = "") -> str:
+        key = own_process_key(self._client.environment.surroundings())
+        name = generated_name(self.title, digest, key, code)
         if self._settings == NO_SETTINGS:
             return name
         return private_name(name, self._settings._replace(program=self._client.calls.program))
+
+
+def _code_hash(captured: Captured) -> str:
+    """Return a hash of the code that a function reaches. Versions with the same one share their run time."""
+    codes = sorted({(each.__code__.co_firstlineno, each.__code__.co_code) for each in captured.functions})
+    return hashlib.sha256(repr(codes).encode()).hexdigest()
 
 
 class MapVersions:
@@ -377,7 +395,7 @@ class MapVersions:
     def _version_with(self, code: ReachedCode) -> CallTarget:
         registration, captured = self._registration, self._snapshot.captured
         is_same = registration.snapshot is self._snapshot and captured.is_same()
-        if is_same and ChangeCounts(captured).counts == self._snapshot.changes.counts:
+        if is_same and ChangeCounts(captured).counts.items() <= self._snapshot.changes.counts.items():
             return registration.target_for(code, may_send_body=self._may_send_body) or self.latest
         program_warnings.warn(
             f"the variables of {registration.title} have changed during a map, and an "

@@ -19,27 +19,18 @@ import re
 from typing import Final
 
 from ray_sched.core.catalog.function_settings import Traits
-from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
+from ray_sched.core.catalog.registry import is_private
+from ray_sched.core.generated_names import HALF, KEY, key_in
 
 CLOUDBURST: Final = "cloudburst"
 RELEASE: Final = "release"
-HALF: Final = 8
-"""The number of hexadecimal digits in each half of a program's key."""
-
-_KEY: Final = rf"[0-9a-f]{{{2 * HALF}}}"
-_IN_NAME: Final = re.compile(rf"{GENERATED_MARK}[0-9a-f]+-({_KEY})")
-_VALID: Final = re.compile(rf"({CLOUDBURST}|{RELEASE}|{_KEY})(\+[0-9]{{1,6}})?")
-
-
-def generated_name(title: str, digest: str, key: str) -> str:
-    """Return the name of a private function whose code has this digest."""
-    return f"{title}{GENERATED_MARK}{digest[:12]}-{key}"
+_VALID: Final = re.compile(rf"({CLOUDBURST}|{RELEASE}|{KEY})(\+[0-9]{{1,6}})?")
 
 
 def process_key(function: str, traits: Traits) -> str:
     """Return the key of a function outside a release."""
-    if found := _IN_NAME.search(function):
-        return found[1]
+    if key := key_in(function):
+        return key
     if is_valid(traits.process):
         return traits.process
     if traits.is_native or is_private(function):

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.catalog.dag_plans import LIMITS, Limits, validate_dag
+from ray_sched.core.generated_names import GENERATED_MARK as GENERATED_MARK
 from ray_sched.errors import (
     BadMessageError,
     DagExistsError,
@@ -31,8 +32,6 @@ FUNCTION_RECORDS: Final = "ray_sched/catalog/functions/"
 """The prefix for each public function's `FunctionRecord`, with its kind and settings."""
 EXPIRES_S: Final = 86_400
 """An unused DAG expires after this time, if its name was generated."""
-GENERATED_MARK: Final = "~"
-"""Separates a readable name from a hash in the names that clients generate for functions and DAGs."""
 PROGRAM: Final = f"program{GENERATED_MARK}"
 """The beginning of the names under which the source files of programs are stored like functions."""
 RUN: Final = "run"

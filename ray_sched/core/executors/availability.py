@@ -26,6 +26,7 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.executors.executor import MAX_NAME, Address, Executor
 from ray_sched.core.executors.executor_pool import ExecutorPool, IndexedSet
+from ray_sched.core.generated_names import without_version
 from ray_sched.wire import internal_pb2 as internal
 
 PERIODS: Final = 10
@@ -56,7 +57,6 @@ FAILURES_IN_A_ROW: Final = 5
 
 LONG_US: Final = 1_000_000
 """The longest run time that executors report, and the assumed run time of a function that never ran."""
-_UNKNOWN_US: Final = itertools.repeat(LONG_US)
 
 YIELD_S: Final = 5.0
 """An executor takes all calls again if the Policy has not asked it to yield for this time."""
@@ -72,6 +72,13 @@ def load_us(executor: Executor) -> int:
     unknown_us = (executor.foreign_runs + executor.others) * LONG_US
     waiting_us = CAPACITY_US if executor.least_depth else 0  # the waiting function will go on
     return executor.left_us + unknown_us + waiting_us
+
+
+class _RunTimes(dict[str, int]):
+    """Microseconds by function. A new version, as in a sweep, starts with the run time of the latest one."""
+
+    def __missing__(self, function: str) -> int:
+        return self.get(without_version(function), LONG_US)
 
 
 class Availability:
@@ -106,7 +113,7 @@ class Availability:
         """The executor that got each function or chain last. It has the code."""
         self.limited_capacity: dict[Executor, None] = {}
         """Executors with capacity only for calls of `Executor.least_depth` or deeper, and reserved ones."""
-        self.run_us: dict[str, int] = {}
+        self.run_us = _RunTimes()
         """Usual run time of each function, in microseconds."""
         # Dictionaries keep their order, so that the same events lead to the same picks.
         self._recent_calls: deque[dict[Executor, int]] = deque(defaultdict(int) for _ in range(PERIODS))
@@ -173,7 +180,9 @@ class Availability:
         """
         executor.last_seen = now
         for run in status.run_times[:]:
-            if len(run.function) <= MAX_NAME and not (run.is_first and run.function in self.run_us):
+            if len(run.function) <= MAX_NAME and not (
+                run.is_first and without_version(run.function) in self.run_us
+            ):
                 self.set_run_time(run.function, run.microseconds)
         runs = executor.runs
         if executor.was_idle and unfinished == status.open:  # the run has arrived at this process
@@ -219,11 +228,11 @@ class Availability:
         self._update_capacity(executor)
 
     def usual_us(self, function: str) -> int:
-        return self.run_us.get(function, LONG_US)
+        return self.run_us[function]
 
     def work_us(self, functions: Iterable[str]) -> int:
         """Return the expected run time of these functions. One that has never run counts as long."""
-        return sum(map(self.run_us.get, functions, _UNKNOWN_US))
+        return sum(map(self.run_us.__getitem__, functions))
 
     def set_last_executor(self, name: str, executor: Executor) -> None:
         if len(self.last_executors) >= RUN_TIMES_KEPT:
@@ -233,7 +242,7 @@ class Availability:
     def set_run_time(self, function: str, run_us: int) -> None:
         if len(self.run_us) >= RUN_TIMES_KEPT:  # executors report the times of functions in use again
             self.run_us.clear()
-        self.run_us[function] = run_us
+        self.run_us[function] = self.run_us[without_version(function)] = run_us
 
     def set_reserved(self, executor: Executor, is_reserved: bool) -> None:
         executor.is_reserved = is_reserved

@@ -20,7 +20,8 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, CallerId
 from ray_sched.core.calls.process_links import ProcessLink
 from ray_sched.core.calls.sessions import ExecutorSession, Sessions
-from ray_sched.core.catalog.process_keys import HALF, RELEASE, split_level, with_level
+from ray_sched.core.catalog.process_keys import RELEASE, split_level, with_level
+from ray_sched.core.generated_names import HALF
 from ray_sched.core.scheduling.targets import ResolvedTarget
 from ray_sched.wire.calls_pb2 import Cancellation
 from ray_sched.wire.message_types import KILL, RETIRE

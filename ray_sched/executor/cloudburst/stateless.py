@@ -25,8 +25,8 @@ from collections.abc import Iterator
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
+from ray_sched.code.bindings import parts_of
 from ray_sched.code.byte_code import codes_in, uses_of
-from ray_sched.code.captured import parts_of
 
 PURE_MODULES: Final = frozenset((
     "base64", "bisect", "cmath", "collections", "datetime", "fractions", "functools", "hashlib", "heapq",

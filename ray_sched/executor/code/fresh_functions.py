@@ -43,8 +43,9 @@ from types import (
 from typing import Any, Final
 
 from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of, open_again, write_at
+from ray_sched.code.bindings import parts_of
 from ray_sched.code.byte_code import assigned_cells, codes_in
-from ray_sched.code.captured import CACHED, CONSTANTS, Captured, is_code, is_imported, parts_of
+from ray_sched.code.captured import CACHED, CONSTANTS, Captured, is_code, is_imported
 from ray_sched.executor.code.read_only import read_only_containers
 from ray_sched.runtime.served import Served
 from ray_sched.serialization import arrays

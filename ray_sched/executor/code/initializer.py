@@ -1,23 +1,26 @@
 """Runs a program's initializer, once in each of its processes: see `code/initializers.py`.
 
-The global variables that it assigns or changes belong to the process from then on, as in a pool. Neither a
-function that is loaded later nor a reset of the modules replaces them, and nested calls do not send them.
+The global variables that it assigns or changes belong to the process from then on, as in a pool. The
+program's values do not replace them, and nested calls do not send them.
 """
 
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import Any, Final
 
-from ray_sched.code import contents
-from ray_sched.code.captured import CONSTANTS, Place, is_code, is_special
-from ray_sched.code.large_variables import LARGE_BYTES
+from ray_sched.code.bindings import Place
+from ray_sched.code.captured import CONSTANTS, is_code, is_special
 from ray_sched.errors import RaySchedError
-from ray_sched.executor.code.module_variables import ModuleVariables
+from ray_sched.executor.code.mirror import Mirror
+from ray_sched.executor.code.mirrored_variables import checksum
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import describe, kind_of
 from ray_sched.serialization import own_modules, pickler, pickling, unpickling
+
+_MARK: Final = "__initializer__"
+"""A namespace has this variable once it has got the initializer's. Calls may assign them afterwards."""
 
 
 class Initializer:
@@ -36,7 +39,7 @@ class Initializer:
             with nesting.importing(), unpickling.loading(version):
                 initializer, arguments = unpickling.load(pickled)
             sent = _script_variables(version)
-            before = {place: (value, _checksum(value)) for place, value in _module_variables().items()}
+            before = {place: (value, checksum(value)) for place, value in _module_variables().items()}
             with nesting.initializing(), self._settings.importing():
                 initializer(*arguments)
         except (Exception, SystemExit) as error:
@@ -54,15 +57,15 @@ class Initializer:
             place: value
             for place, value in _module_variables().items()
             if place.module in modules
-            and (place not in before or before[place][0] is not value or before[place][1] != _checksum(value))
+            and (place not in before or before[place][0] is not value or before[place][1] != checksum(value))
         }
 
-    def share_variables(self, version: unpickling.Version, modules: ModuleVariables) -> None:
-        """Give the initializer's variables to a function that was just loaded. Each has its own namespace."""
+    def share_variables(self, version: unpickling.Version, mirror: Mirror) -> None:
+        """Give the initializer's variables to a function that was just loaded."""
         for namespace in version.namespaces.values() if self._of_script else ():
-            if pickling.is_script(namespace):
-                namespace.update(self._of_script)
-        modules.keep(self._of_modules)
+            if pickling.is_script(namespace) and namespace.get(_MARK) is not self:
+                namespace.update(self._of_script | {_MARK: self})
+        mirror.keep(self._of_script, self._of_modules)
 
 
 def _script_variables(version: unpickling.Version) -> dict[str, Any]:
@@ -79,7 +82,3 @@ def _module_variables() -> dict[Place, Any]:
         for name, value in vars(sys.modules[module]).items()
         if name == "__name__" or not (is_special(name) or is_code(value))
     }
-
-
-def _checksum(value: Any) -> bytes:
-    return contents.checksum_of([value], max_buffer_bytes=LARGE_BYTES)

@@ -7,8 +7,6 @@ functions start each call with fresh objects: see `fresh_functions.py`.
 
 A function with `setup` keeps its state, too. It usually has executors of its own (`nameless_release.py`).
 Elsewhere, its first call runs the `setup`.
-
-Here, a *run* is one execution of a client program, from its start to its exit.
 """
 
 from __future__ import annotations
@@ -27,10 +25,11 @@ from typing import Any, Final, cast
 
 from ray_sched.code import sources
 from ray_sched.code.function_code import UNAVAILABLE
+from ray_sched.code.namespaces import Loader, Namespace, SentVariables
 from ray_sched.code.source_lines import lines_at, with_lines
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
-from ray_sched.core.catalog.registry import FUNCTIONS, RUN, is_private
+from ray_sched.core.catalog.registry import FUNCTIONS, is_private
 from ray_sched.errors import (
     BadMessageError,
     FunctionNotFoundError,
@@ -40,8 +39,8 @@ from ray_sched.errors import (
 )
 from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
-from ray_sched.executor.code.module_variables import SentVariables
-from ray_sched.executor.code.program_modules import CannotShareError, LoadedProgram, LoadedPrograms
+from ray_sched.executor.code.mirror import CannotShareError, FunctionVariables, Mirror
+from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
 from ray_sched.executor.process.process_settings import use_log_levels
 from ray_sched.executor.run.invocation import is_plain, served_of
 from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
@@ -101,8 +100,8 @@ class LoadedFunction:
     """When this version was registered, or an earlier time: see `FunctionCall.code`."""
     library: object = None
     """The function's first argument."""
-    variables: SentVariables | None = None
-    """Those of the program's modules. Other functions of the program may have other values."""
+    variables: FunctionVariables | None = None
+    """Those of the program. Its other functions may have other values."""
     data_bytes: int = 0
     """The size of its large variables, which are not in `body`."""
     needs: Sequence[str] = ()
@@ -113,7 +112,7 @@ class LoadedFunction:
     is_stateless: bool = False
     """True if it `is_cloudburst`, and certainly keeps no state."""
     run: str = ""
-    """The run of the program that has sent it; "" if it keeps no state."""
+    """The `sources.namespace` of the program that has sent it; "" if it keeps no state."""
     lines: Sequence[cb.SourceLines] = ()
     version: unpickling.Version | None = None
     annotation_names: Mapping[str, bytes] = field(default_factory=dict)
@@ -133,16 +132,16 @@ class LoadedFunction:
         return self.call is not None and not is_plain(self.call)
 
     def is_replaced_by(self, new: LoadedFunction) -> bool:
-        """Return whether the program has changed a variable of this function before it sent another one."""
-        if self.version is None or new.version is None or self.run != new.run or self.program is None:
+        """Return whether the program has changed this function's variables or code before it sent another."""
+        if self.variables is None or new.variables is None or new.variables.sent.is_from_executor:
             return False
-        counts = self.version.changes
-        is_older = any(count > counts.get(name, count) for name, count in new.version.changes.items())
-        return (
-            is_older
-            and new.program is not None
-            and self.program.manifest.folder == new.program.manifest.folder
-        )
+        (run, _, number), (new_run, _, new_number) = self.run.partition("."), new.run.partition(".")
+        if run != new_run or not (number and new_number) or self.variables.sent.is_from_executor:
+            return False
+        if number != new_number:
+            return int(number) < int(new_number)
+        counts = self.variables.sent.counts
+        return any(count > counts.get(place, count) for place, count in new.variables.sent.counts.items())
 
 
 class Functions:
@@ -174,6 +173,8 @@ class Functions:
         self._removed = BoundedDict[str, None](MAX_UNPINNED)
         """The latest functions for which there was no capacity."""
         self._collect_at = 0.0
+        self._depth = 0
+        """That of the latest call."""
         self._key_in_release: Callable[[str], str] | None = None
         """In an executor that is dedicated to functions with `setup`: returns a function's store key."""
         self.loading_since: float | None = None
@@ -206,16 +207,17 @@ class Functions:
         loaded = self._pinned.get(name) or self._others.get(name)
         return loaded is not None and loaded.body != body
 
-    def get(self, name: str, code: int = 0, body: bytes = b"") -> Callable[..., Any]:
+    def get(self, name: str, code: int = 0, body: bytes = b"", depth: int = 0) -> Callable[..., Any]:
         """Return the callable of the function that `enter` returns."""
-        return cast(Callable[..., Any], self.enter(name, code, body).call)
+        return cast(Callable[..., Any], self.enter(name, code, body, depth).call)
 
-    def enter(self, name: str, code: int, body: bytes) -> LoadedFunction:
-        """Return a function, and switch the process to its program.
+    def enter(self, name: str, code: int, body: bytes, depth: int) -> LoadedFunction:
+        """Return a function, and give the process its program, and its variables for a call of this depth.
 
         The function is loaded if it is missing, or older than the registration `code`. If the call has a
         `body`, that is used. Raises CannotShareError, and as `pin` does.
         """
+        self._depth = depth
         loaded = self._pinned.get(name) or self._others.get(name)
         if loaded is None or loaded.call is None or loaded.code < code:
             loaded = (
@@ -233,28 +235,30 @@ class Functions:
             self._programs.enter(loaded.program)
         if (version := loaded.version) and (
             version.is_spent
-            or (version.waiting_calls and version.is_mutable)
-            or (loaded.variables and self._lacks_variables(loaded.program, loaded.variables))
+            or ((variables := loaded.variables) and not variables.mirror.is_applied(variables, depth))
         ):
-            loaded = self._restarted(name, loaded)
+            loaded = self._updated(name, loaded)
         if loaded.run and sources.given is not None and sources.given.run != loaded.run:
             sources.given = sources.given._replace(run=loaded.run)  # for the functions that this one sends
         return loaded
 
-    def _lacks_variables(self, program: LoadedProgram | None, variables: SentVariables) -> bool:
-        assert program is not None and self._programs is not None
-        return not program.variables.are_set(variables, self._programs.check_variables)
-
-    def _restarted(self, name: str, loaded: LoadedFunction) -> LoadedFunction:
-        """Load a function again whose state no longer fits. A class or a `setup` only gets its variables."""
+    def _updated(self, name: str, loaded: LoadedFunction) -> LoadedFunction:
+        """Give a function its variables. Load it again if it has objects of theirs that are replaced."""
         assert loaded.call is not None and loaded.version is not None
-        served = served_of(loaded.call)
-        if loaded.variables and (isinstance(loaded.call, MethodType) or (served and served.setup)):
-            self._set_variables(loaded.program, loaded.variables, lambda: None, loaded.version)
-            return loaded
+        if not loaded.version.is_spent and (variables := loaded.variables) and self._programs:
+            try:
+                update = variables.mirror.apply(variables, self._depth, self._programs.check_variables)
+            except CannotShareError:
+                if not variables.can_run_alone():
+                    raise
+            else:
+                variables.mirror.complete(update)
+                served = served_of(loaded.call)
+                keeps_state = isinstance(loaded.call, MethodType) or (served and served.setup)
+                if keeps_state or not (update.has_replaced and variables.has_defaults):
+                    return loaded
         new = replace(self._load(name, loaded.body), code=loaded.code, checked_code=loaded.checked_code)
         (self._pinned if name in self._pinned else self._others)[name] = new
-        self._collect([loaded.size_bytes])
         return new
 
     def keep_for_good(self, key_of: Callable[[str], str]) -> None:
@@ -311,9 +315,9 @@ class Functions:
             del self._removed[name]
             self._unpinned_limit = min(self._unpinned_limit + 1, MAX_UNPINNED)
         has_old_modules = self._remove_old_versions(new)
-        candidates = self._others.items() if new.version and new.version.changes else ()
+        candidates = self._others.items() if new.variables else ()
         replaced = [other for other, loaded in candidates if loaded.is_replaced_by(new)]
-        has_old_modules |= any(self._others[other].program is not new.program for other in replaced)
+        has_old_modules |= any(self._others[other].run != new.run for other in replaced)
         sizes = [self._others.pop(other).size_bytes for other in replaced]
         self._others[name] = new
         size = sum(loaded.size_bytes for loaded in self._others.values())
@@ -467,12 +471,12 @@ class Functions:
         finally:
             self.loading_since = None
 
-    def _entered(self, value: cb.Value, run: str) -> LoadedProgram | None:
+    def _entered(self, value: cb.Value, sent: SentVariables) -> LoadedProgram | None:
         """Switch the process to the program of a function, and return it."""
         programs = self._programs
         if programs is None:
             return None
-        program = programs.of(value, run)
+        program = programs.of(value, sent)
         programs.enter(program)
         if program is not None:
             use_log_levels(value.log_levels)
@@ -483,28 +487,29 @@ class Functions:
         value = stored_value(body)
         is_cloudburst = _is_cloudburst(value)
         library = self._cloudburst_library if is_cloudburst else self._library
-        run = _run_of(value)
-        program = self._entered(value, run)
+        sent = SentVariables(value)
+        program = self._entered(value, sent)
         self.loading_since = time.monotonic()
-        if program is not None and self._key_in_release is not None:
-            program.variables.is_fixed = True
-        made, version, variables = self._object_in(value, program, is_private=is_private(name))
+        mirror = program and program.imports.mirror
+        if mirror is not None and self._key_in_release is not None:
+            mirror.is_fixed = True
+        made, version = self._object_in(value, sent, mirror, is_private=is_private(name))
         if self._programs is not None and program is not None and version is not None:
             self._programs.initializer.run(program.surroundings.initializer)
-            self._programs.initializer.share_variables(version, program.variables)
+            self._programs.initializer.share_variables(version, program.imports.mirror)
         call = self._callable(made, library, is_cloudburst)
         return LoadedFunction(
             body,
             call,
             program,
             library=library,
-            variables=variables,
+            variables=version and version.variables,
             data_bytes=value.data_bytes,
             needs=value.needs[:],
             is_usual=not hasattr(call, "is_async"),
             is_cloudburst=is_cloudburst,
             is_stateless=is_cloudburst and _keeps_no_state(made),
-            run=run,
+            run=sent.run,
             lines=[*map(copy.deepcopy, value.lines)],  # a part of a message keeps all of it in memory
             version=version,
             annotation_names={**value.annotation_names},
@@ -533,47 +538,42 @@ class Functions:
         return function
 
     def _object_in(
-        self, value: cb.Value, program: LoadedProgram | None, *, is_private: bool
-    ) -> tuple[Any, unpickling.Version | None, SentVariables | None]:
-        """Return the object in a function's message, its version, and the variables that were set for it."""
+        self, value: cb.Value, sent: SentVariables, mirror: Mirror | None, *, is_private: bool
+    ) -> tuple[Any, unpickling.Version | None]:
+        """Return the object in a function's message, and its version."""
         # The functions of Cloudburst clients share their classes, as cloudpickle has it.
         version = None if _is_cloudburst(value) else unpickling.Version(is_private)
-        sent = {each.name: each.value for each in value.variables if each.name != RUN}
-        variables = SentVariables(sent) if sent and program is not None else None
-
-        def load() -> Any:
-            with unpickling.loading(version):
-                return unpickling.load(value.named) if value.named else from_value(value)
-
         if not value.named:
-            return load(), version, None
+            with unpickling.loading(version):
+                return from_value(value), version
         try:
             with nesting.importing():
-                return self._set_variables(program, variables, load, version), version, variables
+                return self._with_variables(value.named, sent, mirror, version), version
         except OtherPythonError:
             raise
         except (Exception, SystemExit):
             if (setup := _take_setup(value)) is not None:  # as for the models of Django
                 Served(print, setup, NO_SETTINGS).set_up()
-                return self._object_in(value, program, is_private=is_private)
+                return self._object_in(value, sent, mirror, is_private=is_private)
             # The program's modules cannot be imported here. Perhaps the function does not need all of them.
             value.named = b""
-            copy = self._object_in(value, program, is_private=is_private) if value.body else None
+            copy = self._object_in(value, sent, mirror, is_private=is_private) if value.body else None
             if copy is None or getattr(copy[0], "__name__", "") == UNAVAILABLE:
                 raise
             return copy
 
-    def _set_variables(
-        self, program: LoadedProgram | None, variables: SentVariables | None, load: Callable[[], Any],
-        version: unpickling.Version | None,
-    ) -> Any:  # fmt: skip
-        """Set the variables of modules, before and after `load` unpickles a function. Return its result."""
-        if self._programs is None or program is None or variables is None:
-            return load()
-        program.variables.set(variables, self._programs.check_variables)
-        made = load()
-        program.variables.complete(variables, version or unpickling.Version())
-        return made
+    def _with_variables(
+        self, body: bytes, sent: SentVariables, mirror: Mirror | None, version: unpickling.Version | None
+    ) -> Any:
+        """Assign a function's variables, and unpickle it."""
+        if version is None or not (sent.entries or sent.definitions):
+            with unpickling.loading(version):
+                return unpickling.load(body)
+        if mirror is None or self._programs is None:  # in a local group, the modules are the program's own
+            loader = Loader(sent, Namespace())
+            loader.load_variables()
+            return loader.load_function(body, version).obj
+        return mirror.load(sent, body, version, self._depth, self._programs.check_variables)
 
 
 def _annotation_names(loaded: LoadedFunction) -> dict[str, Any]:
@@ -582,10 +582,6 @@ def _annotation_names(loaded: LoadedFunction) -> dict[str, Any]:
         with suppress(Exception), nesting.importing():  # its module may be missing here
             names[name] = unpickling.load(pickled)
     return names
-
-
-def _run_of(value: cb.Value) -> str:
-    return next((each.value.decode() for each in value.variables if each.name == RUN), "")
 
 
 def _is_cloudburst(value: cb.Value) -> bool:

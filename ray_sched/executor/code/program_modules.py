@@ -20,7 +20,6 @@ import tempfile
 import zipfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from enum import Enum, auto
 from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path, PurePosixPath
@@ -30,37 +29,21 @@ from weakref import WeakValueDictionary
 
 from ray_sched.code import sources, variables
 from ray_sched.code.import_log import working_directory
+from ray_sched.code.namespaces import SentVariables, is_too_large
 from ray_sched.code.sources import IMPORT_FOLDERS, MANIFEST, Manifest, Sources
 from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.executor.code.initializer import Initializer
-from ray_sched.executor.code.module_variables import CheckChange, ModuleVariables, SavedVariables
+from ray_sched.executor.code.mirror import CheckChange, FunctionVariables, Mirror, SavedVariables
 from ray_sched.executor.code.release_finder import ReleaseFinder
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.journal.runtime_folder import make_again
+from ray_sched.runtime import nesting
 from ray_sched.serialization import cloudpickle_internals, own_modules, reference, unpickling
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.versions import PYTHON
 
 logger = logging.getLogger(__name__)
-
-
-class Obstacle(Enum):
-    """What keeps a call from running in this process."""
-
-    FUNCTIONS = auto()
-    TASKS = auto()
-
-
-class CannotShareError(BaseException):
-    """A call cannot start in this process now, because the process has calls that it would disturb.
-
-    This is a BaseException, so that `except Exception` in imported or unpickled code does not catch it.
-    """
-
-    def __init__(self, obstacle: Obstacle) -> None:
-        super().__init__("the variables in this value differ from those of other calls in the process")
-        self.obstacle = obstacle
 
 
 class _Imports:
@@ -77,8 +60,10 @@ class _Imports:
         """For each imported module: the program's working directory at its import."""
         self.left_folders: set[str] = set()
         """The folders that a module has left with `os.chdir` during its import."""
-        self.variables = ModuleVariables()
+        self.mirror = Mirror()
         self.was_active = False
+        self.is_retired = False
+        """Whether later versions must import the modules again: see `Mirror.would_split_state`."""
 
     def agrees_with(self, other: _Imports) -> bool:
         is_equal = all(self.contents.get(top, each) == each for top, each in other.contents.items())
@@ -104,7 +89,6 @@ class LoadedProgram:
         self.tops = frozenset(self.manifest.origins)
         self.files = files._replace(has_modules=bool(self.tops))
         self.imports = _Imports(self._contents())
-        self.variables = self.imports.variables
         self.copies = self._copies_by_original()
         """The copy of each file and folder in the top-level modules that this machine has."""
         self.originals = {copy: original for original, copy in self.copies.items()}
@@ -121,10 +105,10 @@ class LoadedProgram:
         """Use the modules that another version has imported, if there is one with the same files for them."""
         for other in others:
             imports = other.imports
-            if self.tops and other.tops and imports.was_active and self._can_use(imports):
+            has_other_unsent = imports.unsent and other.manifest.path != self.manifest.path
+            if imports.was_active and not (imports.is_retired or has_other_unsent) and self._can_use(imports):
                 imports.contents.update(self.imports.contents)
                 self.imports = imports
-                self.variables = imports.variables
                 return
 
     def _can_use(self, imports: _Imports) -> bool:
@@ -221,7 +205,7 @@ def _has_folder(program: LoadedProgram, entry: str) -> bool:
     return (os.path.normpath(entry) if "/." in entry else entry.rstrip("/")) in program.copies
 
 
-ProcessState = tuple[LoadedProgram | None, SavedVariables]
+ProcessState = tuple[LoadedProgram | None, SavedVariables | None]
 
 
 class LoadedPrograms:
@@ -244,8 +228,8 @@ class LoadedPrograms:
         """Whether to log imports from the program's own folders. A release must not change unnoticed."""
         self._folder = folder
         self._fetch = fetch
-        self._known: WeakValueDictionary[tuple[str, bytes], LoadedProgram] = WeakValueDictionary()
-        """The programs of the functions that are loaded."""
+        self._known: WeakValueDictionary[tuple[object, ...], LoadedProgram] = WeakValueDictionary()
+        """The programs of the loaded functions, by their files and surroundings, and by these with a run."""
         self._hidden: dict[str, ModuleType] = {}
         """Modules of this process that are hidden by the current program's modules of the same names."""
         self._searched: set[str] = set()
@@ -261,29 +245,33 @@ class LoadedPrograms:
         cloudpickle_internals.use_in_executor()
         own_modules.set_has_program(False)
 
-    def of(self, value: cb.Value, run: str = "") -> LoadedProgram | None:
+    def of(self, value: cb.Value, sent: SentVariables | None = None) -> LoadedProgram | None:
         """Return the program of a function. Raises what `fetch` raises, and OSError if the disk is full."""
         if not value.program and not value.sources:
             return None
+        sent = sent or SentVariables(value)
         digest = sources.digest_in(value.program) or hashlib.sha256(value.sources).hexdigest()[:16]
         origin = digest, value.surroundings
-        if (program := self._known.get(origin)) is None:
+        if not sent.is_alone and (program := self._known.get((*origin, sent.run))):
+            return program
+        if self.current is not None and self.current.imports.mirror.would_split_state(sent):
+            self.current.imports.is_retired = True
+        if (program := self._known.get(origin)) is None or program.imports.is_retired:
             archive = value.sources or self._fetch(value.program)
-            files = Sources(digest, archive, run=run, surroundings=value.surroundings)
-            program = self._known[origin] = LoadedProgram(
-                files, self._folder / digest, self._settings.program
-            )
+            files = Sources(digest, archive, run=sent.run, surroundings=value.surroundings)
+            program = LoadedProgram(files, self._folder / digest, self._settings.program)
+            self._known[origin] = program
+        if sent.has_script and not sent.is_alone:
+            self._known[(*origin, sent.run)] = program
         return program
 
-    def state(self, *, is_of_caller: bool) -> ProcessState:
-        """Return the current program and its variables, as `resume` takes them."""
-        if self.current is None:
-            return None, SavedVariables()
-        return self.current, self.current.variables.save(is_of_caller=is_of_caller)
+    def state(self, variables: FunctionVariables | None, depth: int) -> ProcessState:
+        """Return the current program and a running function's variables, as `resume` takes them."""
+        return self.current, variables and variables.mirror.save(variables, depth)
 
-    def is_in(self, program: LoadedProgram | None, variables: SavedVariables) -> bool:
-        """Return whether `resume` would change nothing."""
-        return program is self.current and (program is None or program.variables.has(variables))
+    def is_in(self, program: LoadedProgram | None, saved: SavedVariables | None) -> bool:
+        """Return whether running calls would not notice `resume`."""
+        return program is self.current and (saved is None or saved.function.mirror.has(saved))
 
     def enter(self, program: LoadedProgram | None) -> None:
         """Switch the process to a program; with None, to functions that come without one.
@@ -295,17 +283,22 @@ class LoadedPrograms:
             self._settings.switch_version(partial(self._switch, program))
         self._settings.enter_program()
 
-    def resume(self, program: LoadedProgram | None, variables: SavedVariables) -> None:
+    def resume(self, program: LoadedProgram | None, saved: SavedVariables | None) -> None:
         """Return to an earlier `state`, without any check."""
         if program is not self.current:
             self._settings.switch_version(partial(self._switch, program))
-        if program is not None:
-            program.variables.resume(variables)
+        if saved is not None:
+            saved.function.mirror.resume(saved)
 
     def _set_variables(self, variables: Mapping[str, bytes]) -> None:
         """Set the variables of an old job's argument. The thread of its call does not hold the lock."""
         if self.current is not None:
-            self.current.variables.add_to_latest(variables, self.check_variables)
+            mirror, message = self.current.imports.mirror, cb.Value()
+            for name, stamp in variables.items():
+                if not is_too_large(stamp):  # the function may have brought the value
+                    message.variables.add(name=name, value=stamp)
+            function = mirror.variables_for(SentVariables(message), is_alone=True)
+            mirror.apply(function, max(nesting.depth_of_calls() - 1, 0), self.check_variables)
 
     def _switch(self, program: LoadedProgram | None) -> ProcessSurroundings | None:
         self._switch_modules(program)
@@ -436,7 +429,7 @@ class _Loader(SourceFileLoader):
         program, self._program = self._program, None  # the module may outlive this version
         if program is None:
             return super().exec_module(module)
-        with program.importing(self.name), program.settings.importing(), program.variables.unsent.importing():
+        with program.importing(self.name), program.settings.importing():
             return super().exec_module(module)
 
 

@@ -23,8 +23,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
+from ray_sched.code.bindings import MISSING, parts_of
 from ray_sched.code.byte_code import attributes_after, codes_in, names_of, uses_of
-from ray_sched.code.captured import CONSTANTS, MISSING, parts_of
+from ray_sched.code.captured import CONSTANTS
 
 LEAST_ITEMS: Final = 1000
 """Smaller containers are copied quickly."""

@@ -6,14 +6,18 @@ Its definitions are attributes of the executor's `__main__`, so `pickle` finds t
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
+from ray_sched.code.bindings import MISSING, Binding
 from ray_sched.code.byte_code import uses_of
-from ray_sched.code.captured import CONSTANTS, MISSING, is_code
+from ray_sched.code.captured import CONSTANTS, SMALL_BYTES, is_code
+from ray_sched.code.large_variables import LARGE_BYTES
+from ray_sched.code.probe import Probe
 from ray_sched.runtime import nesting, placeholders, program_warnings
 from ray_sched.serialization import pickling, unpickling
 from ray_sched.serialization.unpickling import Version
@@ -61,10 +65,28 @@ def _may_differ(version: Version, name: str, value: Any) -> bool:
     return False
 
 
-def check_overlap(version: Version | None, since: float) -> None:
-    """Call this for a call beside which others may have started since a time of the monotonic clock."""
-    if version is not None and version.after_overlap is not None:
-        version.after_overlap(since)
+def _without_loaded_state(holder: Any, variables: dict[str, Any], is_for_program: bool) -> dict[str, Any]:
+    """Return the variables with which a result carries a definition, without a file that a call has opened.
+
+    The program has its own copy of a named definition, so it does not get a loaded model either.
+    """
+    if (version := _running()) is None or version.variables is None:
+        return variables
+    kept = {**variables}
+    for name, value in variables.items():
+        if type(value) in CONSTANTS or is_code(value):
+            continue
+        slot = version.variables.slot_of(Binding(holder, name))
+        if (
+            slot is None
+            or slot.loaded is None
+            or (value is slot.initial and slot.loaded.size_bytes > SMALL_BYTES)
+        ):
+            continue
+        if not Probe(LARGE_BYTES if is_for_program else math.inf).can_pickle(value):
+            del kept[name]
+            kept.update({name: slot.initial} if type(slot.initial) in CONSTANTS else {})
+    return kept
 
 
 def may_have_code(result: Any) -> bool:
@@ -80,6 +102,8 @@ def handed_over(result: Any, earlier: Sequence[Version], version: Version | None
     """
     if version is None:
         return result
+    if version.namespace is not None and all(each.namespace is version.namespace for each in earlier):
+        earlier = [each for each in earlier if each.copies]  # the others have the same definitions
     names = {name for each in earlier for name in (*each.classes, *each.named, *each.copies)}
     may_get_class = has_arguments and any(each.classes or each.copies for each in earlier)
     if may_get_class or not names.isdisjoint((*version.classes, *version.named)):
@@ -91,3 +115,4 @@ def handed_over(result: Any, earlier: Sequence[Version], version: Version | None
 
 
 unpickling.running, unpickling.on_copy = _running, _check_copy
+pickling.without_loaded_state = _without_loaded_state

@@ -18,7 +18,6 @@ from collections import ChainMap
 from collections.abc import Callable, Mapping, MutableMapping
 from functools import partial
 from multiprocessing import parent_process
-from multiprocessing.connection import Connection
 from multiprocessing.context import get_spawning_popen, set_spawning_popen
 from multiprocessing.process import BaseProcess
 from multiprocessing.reduction import ForkingPickler
@@ -26,10 +25,10 @@ from types import CellType, FrameType, FunctionType
 from typing import Any, ClassVar, Final, NoReturn
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from ray_sched.code.captured import is_code
-from ray_sched.executor.code import module_variables
+from ray_sched.code.probe import Probe, refuse_connection
+from ray_sched.executor.code import mirror
 from ray_sched.serialization import pickling, unpickling
-from ray_sched.serialization.pickler import Nowhere, Pickler
+from ray_sched.serialization.pickler import Pickler
 
 MAX_BYTES: Final = 1_000_000
 """If a process has inherited a function that refers to more data, a task has only its number."""
@@ -110,7 +109,9 @@ def _reduce(pickler: ForkingPickler, value: Any) -> Any:
 
 def _reduce_process(process: BaseProcess) -> Any:
     version, definitions = unpickling.running(), remember()
-    values = version.values_of_modules() if version else _module_values
+    values = _module_values
+    if version is not None and version.variables is not None:
+        values = version.variables.mirror.module_values()
     if not definitions and not values:
         return NotImplemented
     popen = get_spawning_popen()
@@ -138,7 +139,7 @@ def _inherit(numbers: list[bytes], body: bytes) -> None:
         return
     try:
         definitions, values = unpickling.load(body)
-        module_variables.set_in_new_process(values)
+        mirror.set_in_new_process(values)
     except Exception as error:  # a pool would replace its processes for ever
         _note_failure(_NOT_INHERITED.format(error))
         return
@@ -170,7 +171,7 @@ class _ScriptPickler(pickling.ByName):
 
     def _or_unsent(self, name: str, value: Any) -> Any:
         if id(value) not in self._can_pickle:
-            self._can_pickle[id(value)] = value, _Probe().can_pickle(value)
+            self._can_pickle[id(value)] = value, Probe().can_pickle(value)
         return value if self._can_pickle[id(value)][1] else pickling.PickledCall(_Unsent, name)
 
     def _cell(self, name: str, cell: CellType) -> CellType:
@@ -205,29 +206,6 @@ class _Unsent:
 
     __getattr__ = __setattr__ = __call__ = __bool__ = __eq__ = __hash__ = __str__ = __reduce__ = _refuse
     __getitem__ = __setitem__ = __contains__ = __iter__ = __len__ = __enter__ = __exit__ = _refuse
-
-
-class _Probe(pickling.ByName):
-    """Pickles a value without the code in it, and keeps nothing."""
-
-    def __init__(self) -> None:
-        super().__init__(pickle.HIGHEST_PROTOCOL, lambda buffer: False, Nowhere())
-
-    def can_pickle(self, value: Any) -> bool:
-        try:
-            self.dump(value)
-        except Exception:
-            return False
-        return True
-
-    def reducer_override(self, obj: Any) -> Any:
-        _refuse_connection(obj)
-        return (int, ()) if is_code(obj) and obj is not int else super().reducer_override(obj)
-
-
-def _refuse_connection(obj: Any) -> None:
-    if issubclass(type(obj), Connection):  # its pickle would have the number of a file of this process
-        raise pickle.PicklingError
 
 
 # --- tasks and results ---
@@ -275,7 +253,7 @@ class _ReusablePickler(Pickler):
     """Lacks the reducers of `multiprocessing`, which open a file for exactly one reader."""
 
     def reducer_override(self, obj: Any) -> Any:
-        _refuse_connection(obj)
+        refuse_connection(obj)
         return super().reducer_override(obj)
 
 

@@ -19,7 +19,7 @@ from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.errors import ExecutionError, KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.code.loaded_functions import Functions
-from ray_sched.executor.code.program_modules import CannotShareError
+from ray_sched.executor.code.mirror import CannotShareError
 from ray_sched.executor.run.invocation import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.state.loaded_objects import LoadedObjects

@@ -31,7 +31,6 @@ from ray_sched.core.executors.executor import NO_CALLS
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.base import ExecutorBase
-from ray_sched.executor.code.script_module import check_overlap
 from ray_sched.executor.process.asgiref_internals import adopt_locals
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.executor.process.thread_settings import separate_context
@@ -369,7 +368,6 @@ class AsyncCalls:
                 call.end_calls()
             else:
                 call.has_outcome = True
-                check_overlap(call.requests[0].version, call.began)
                 self._answer(call, result)
         finally:
             self.ended_at = now = time.monotonic()

@@ -16,7 +16,7 @@ from typing import Any, Final
 from ray_sched.code import definitions
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.runs.requests import RunRequest
-from ray_sched.executor.code.program_modules import CannotShareError
+from ray_sched.executor.code.mirror import CannotShareError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.endings import NOTED_S
@@ -73,7 +73,7 @@ class BlockRunner:
         if not parts.functions.is_usual(header.name, header.codes[0]):
             return None
         try:
-            function = parts.functions.get(header.name, header.codes[0], header.body)
+            function = parts.functions.get(header.name, header.codes[0], header.body, header.depth)
         except (Exception, CannotShareError):  # it fails again there
             return None
         return function if is_plain(function) and self._runner.threads_of(request, function) == 1 else None

@@ -23,7 +23,7 @@ from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import FunctionNotFoundError, InvalidArgumentError, OtherPythonError
 from ray_sched.executor.code.django_tasks import close_connections
 from ray_sched.executor.code.loaded_functions import LoadedFunction
-from ray_sched.executor.code.program_modules import CannotShareError
+from ray_sched.executor.code.mirror import CannotShareError
 from ray_sched.executor.code.script_module import handed_over, may_have_code
 from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.parts import Components
@@ -206,7 +206,9 @@ class FunctionRunner:
         if (is_shared or header.is_for_job) and not request.position:
             self._load_rest_of_chain(request)
         try:
-            loaded = parts.functions.enter(request.function, header.codes[request.position], header.body)
+            loaded = parts.functions.enter(
+                request.function, header.codes[request.position], header.body, running.depth
+            )
         except (FunctionNotFoundError, MissingCodeError) as error:
             raise NotRegisteredError(str(error)) from error
         function: Any = loaded.call
@@ -230,7 +232,7 @@ class FunctionRunner:
         """Check that all functions of a chain can run here. Only now can it still go elsewhere, or wait."""
         for name, code in zip(request.header.functions[1:], request.header.codes[1:], strict=False):
             try:
-                self._parts.functions.get(name, code)
+                self._parts.functions.get(name, code, depth=request.header.depth)
             except OtherPythonError:
                 raise
             except Exception:  # the error comes when it is this function's turn

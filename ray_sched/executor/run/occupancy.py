@@ -1,7 +1,7 @@
 """Decides which calls of a program may run in its process at the same time.
 
 1. The process switches to another version of the program's modules only while it has no other call.
-2. The variables of a program's modules change only while its other calls are synchronous, and wait.
+2. A program's variables change only while its other calls are synchronous, and wait.
 3. A synchronous call with a time limit is stopped by ending the process. So it starts only in an empty one,
    and only nested calls start beside it. These may have time limits, too.
 
@@ -23,7 +23,8 @@ from ray_sched.core.executors.executor import NO_CALLS
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import NoResourcesError
-from ray_sched.executor.code.program_modules import CannotShareError, LoadedPrograms, Obstacle
+from ray_sched.executor.code.mirror import CannotShareError, Obstacle
+from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_stack import CallStack, RunningFunction
 

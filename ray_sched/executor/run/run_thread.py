@@ -42,10 +42,9 @@ from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked, FunctionsUnused
 from ray_sched.executor.code.loaded_functions import LoadError
+from ray_sched.executor.code.mirror import CannotShareError, Obstacle
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
-from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
 from ray_sched.executor.code.release import LoadedRelease
-from ray_sched.executor.code.script_module import check_overlap
 from ray_sched.executor.parts import DIED, Components
 from ray_sched.executor.pool.own_functions import OtherProgramError
 from ray_sched.executor.pool.turn import TurnLock
@@ -587,11 +586,8 @@ class RunThread:
         with parts.lock:
             for request in () if for_reader else function.requests:
                 request.noted().has_waited = True
-            version = function.requests[0].version if function.requests and not for_reader else None
-            if version is not None:
-                version.waiting_calls += 1
-            needs = None if programs is None else programs.state(is_of_caller=not for_reader)
-            since = time.monotonic()
+            version = function.requests[0].version if function.requests else None
+            needs = programs and programs.state(version and version.variables, function.depth)
             if parts.stack.begin_wait(function, needs, for_reader=for_reader):
                 function.changes = parts.settings.begin_wait()
                 given = function, function.waits
@@ -603,15 +599,11 @@ class RunThread:
             yield
         finally:
             with parts.lock:
-                if version is not None:
-                    version.waiting_calls -= 1
                 if parts.stack.end_wait(function):
                     self._report()
                     parts.receiver.wake()  # the thread that took over
                     self._restore_variables(function)
                     self._restore_changes(function)
-                    if function.requests and not function.is_abandoned:
-                        check_overlap(function.requests[0].version, since)
                     function.needs = function.needs if function.waiting_threads else None
                     parts.settings.use_cores(parts.stack.cores)
             parts.settings.enter_thread()
@@ -632,12 +624,14 @@ class RunThread:
         parts.receiver.wake()  # events that this thread has received may be for another one now
 
     def _restore_variables(self, function: RunningFunction) -> None:
-        """Restore the module variables that a function had before its wait, once no other one executes."""
+        """Restore the variables that a function had before its wait, once no other call would notice."""
         parts = self._parts
-        if parts.programs is None or function.needs is None or parts.programs.is_in(*function.needs):
+        if parts.programs is None or function.needs is None:
             return
         # This is rare, so the functions do not pay for a notification at their ends.
-        while parts.occupancy.has_working_call(besides=function) and not function.is_abandoned:
+        while not (function.is_abandoned or parts.programs.is_in(*function.needs)):
+            if not parts.occupancy.has_working_call(besides=function):
+                break
             with parts.unlocked:
                 sleep(POLL_S)
         if not function.is_abandoned:

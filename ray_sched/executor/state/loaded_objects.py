@@ -98,9 +98,8 @@ class LoadedObjects:
         del removed  # no destructor runs under the lock
 
     def _place_of(self, key: str) -> tuple[str, weakref.ref[Any] | None]:
-        if (code := unpickling.running()) is not None and (
-            place := (key, weakref.ref(code))
-        ) in self._objects:
+        code = unpickling.running()
+        if code is not None and (place := (key, weakref.ref(code.namespace or code))) in self._objects:
             return place
         program = self._current_program()
         return key, None if program is None else weakref.ref(program)
@@ -115,7 +114,7 @@ class LoadedObjects:
             uses = 0 if code is None else code.uses
             loaded = _LoadedObject(load_object(stored), version, size_of(stored))
             if code is not None and code.uses != uses:
-                place = key, weakref.ref(code)
+                place = key, weakref.ref(code.namespace or code)
             is_new = True
         loaded.used_at = time.monotonic()
         with self._lock:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from ray_sched.client.connecting import CONNECT_S, reconnect
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
+from ray_sched.code.namespaces import load_stored
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.catalog.releases import DEPLOYED
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KeyMissingError
@@ -17,7 +18,7 @@ from ray_sched.kvs.anna_client import AnnaClient, keys_in, put_as_cloudburst
 from ray_sched.kvs.objects import payload_of, put_pieces
 from ray_sched.runtime.needs import collecting
 from ray_sched.serialization.numpy_pickles import for_numpy_1
-from ray_sched.serialization.values import PROTOCOL, loads_stored, pieces_for_all
+from ray_sched.serialization.values import PROTOCOL, pieces_for_all
 from ray_sched.wire.codec import check_name
 from ray_sched.wire.ports import tcp
 
@@ -89,7 +90,7 @@ class UserLibrary:
     def deployed(self, name: str) -> Any:
         """Return a callable that calls a function in its app; None if it is not deployed. DAGs use it."""
         stored = self._cache.function(FUNCTIONS + name) if self._cache.is_marked(DEPLOYED + name) else None
-        return None if stored is None else loads_stored(payload_of(stored))
+        return None if stored is None else load_stored(payload_of(stored))
 
     def counter(self, key: str) -> Counter:
         """Return a shared counter, as `Client.counter` does. `set` and `dict` are similar."""

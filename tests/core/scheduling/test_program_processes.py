@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.catalog.process_keys import CLOUDBURST, generated_name
+from ray_sched.core.catalog.process_keys import CLOUDBURST
 from ray_sched.core.executors.executor import NO_CALLS
+from ray_sched.core.generated_names import generated_name
 from ray_sched.core.scheduling.program_processes import ENDED_IDLE_S, JOBS_IDLE_S, LEVEL_S, RETRY_S
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.message_types import RETIRE, split_process

@@ -20,8 +20,9 @@ from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code import loaded_functions
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
+from ray_sched.executor.code.mirror import CannotShareError, Obstacle
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
-from ray_sched.executor.code.program_modules import CannotShareError, LoadedPrograms, Obstacle
+from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.process.call_settings import CallSettings
 from ray_sched.kvs.lattices import LWW
 from ray_sched.runtime import served
@@ -138,11 +139,11 @@ def test_removed_files_of_a_program_are_unpacked_again(
         files.writestr("its/__init__.py", "first = 1")
         files.writestr("its/late.py", "from its import first")
     value = cb.Value(sources=archive.getvalue())
-    program = programs.of(value, "first run")
+    program = programs.of(value)
     assert program is not None
     path = program.folder / removed if removed else tmp_path
     shutil.rmtree(path) if path.is_dir() else path.unlink()
-    programs.enter(program if is_loaded else programs.of(value, "next run"))
+    programs.enter(program if is_loaded else programs.of(value))
     assert importlib.import_module("its.late").first == 1
 
 
@@ -152,7 +153,8 @@ def test_programs_in_turns_keep_their_unsent_modules(tmp_path: Path, programs: L
         (tmp_path / name).mkdir()
         (tmp_path / name / "unsent.py").write_text(f"turns = [{name!r}]")
         manifest = sources.Manifest("", {}, [str(tmp_path / name)], "{}.{}".format(*sys.version_info))
-        loaded[name] = programs.of(cb.Value(sources=sources.pack(manifest, {}).archive))
+        value = cb.Value(sources=sources.pack(manifest, {}).archive)
+        loaded[name] = programs.of(value)
     for turn in 1, 2:
         for name, program in loaded.items():
             programs.enter(program)

@@ -185,8 +185,9 @@ for scale in range(6):  # noqa: B007
     futures.append(in_threads())
 assert [each.result() for each in futures] == [(each, each) for each in range(6)]
 
-# %% a module keeps results that depend on its variable
+# %% a module keeps results that depend on its variable, until the program replaces them
 for plugins.scale in 1, 2, 3, 1:
+    plugins.products = {}
     assert {client.submit(plugins.times, 10).result() for _ in range(6)} == {10 * plugins.scale}
 
 # %% a flag in a module says that a variable of the script is loaded
@@ -195,12 +196,21 @@ table = {}
 
 def look_up(_):
     if not plugins.ready:
-        table["tea"], plugins.ready = offset, True
-    return table["tea"]
+        table["tea"], plugins.ready = 3, True
+    return table["tea"] + offset
 
 
 for offset in range(3):
-    assert {*client.map(look_up, ITEMS)} == {offset}
+    assert {*client.map(look_up, ITEMS)} == {3 + offset}
+
+
+def look_up(_):  # changed code gets a new table, so it needs a new flag
+    if not plugins.ready:
+        table["tea"], plugins.ready = 4, True
+    return table["tea"]
+
+
+assert {*client.map(look_up, ITEMS)} == {4}
 
 # %% a function of a module remembers that it has filled a variable of the script
 rates = {}
@@ -209,20 +219,16 @@ for factor in 1, 2, 1:
     assert {*client.map(lambda _: -plugins.fill_once(rates), ITEMS)} == {-3}
 
 
-# %% versions that overlap share that flag, so they give a warning
+# %% calls that overlap keep that flag and their table together
 def fill_later():
     time.sleep(1)
     return factor * plugins.fill_once(rates)
 
 
 in_threads, futures = client.function(fill_later, threads=8), []
-with warnings.catch_warnings(record=True) as caught:
-    warnings.simplefilter("always")
-    for factor in range(6):  # noqa: B007
-        futures.append(in_threads())
-    results = [each.exception() or each.result() for each in futures]
-is_warned = any("move 'rates' into the module" in str(each.message) for each in caught)
-assert is_warned or results == [3 * each for each in range(6)], results
+for factor in range(6):  # noqa: B007
+    futures.append(in_threads())
+assert [each.result() for each in futures] == [3 * each for each in range(6)]
 
 
 # %% a nested call has its own flag and its own table

@@ -1,31 +1,29 @@
-"""Generates a script and a module whose variables depend on each other, and changes them: main.py SEED STEPS.
+"""Generates a script and a module whose variables depend on each other: main.py SEED STEPS serial|group.
 
-Each step makes calls. They must return what a pool returns that is forked at the time of the submit. What a
-call leaves behind, such as a loaded table, does not change the results of later calls in that pool.
+Each step makes calls, and changes variables before they have ended. It prints their results, which must be
+the same in a serial run. `tally.py` records what each process loads, and the rows that calls write.
 """
 
 import asyncio
+import functools
 import importlib
-import logging.handlers
-import multiprocessing
 import os
 import random
 import sys
 import time
 import warnings
-from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import ray_sched
 
-SEED, STEPS = map(int, sys.argv[1:])
+SEED, STEPS = map(int, sys.argv[1:3])
+IS_SERIAL = sys.argv[3] == "serial"
 ACTIONS = 5
 chance = random.Random(SEED)
 
 # In the templates, @ is the prefix of the script or the module. $ is the same, or in the script the module's.
 START = """
-import functools
+import functools, tally
 @scale, @options = 1, {"offset": 0}
 class @Box:
     value = 0
@@ -44,13 +42,44 @@ def @once(key, function):
         function()
         @done.add(key)
 """
+STATE = """
+@counts = {}
+def @counted(function):
+    def wrapper(*args):
+        @counts[function.__name__] = @counts.get(function.__name__, 0) + 1
+        return function(*args)
+    return functools.wraps(function)(wrapper)
+@memo = {}
+def @remembered(key):
+    if key not in @memo:
+        @memo[key] = tally.load("@memo", key, @scale)
+    return @memo[key]
+@file = None
+def @write():
+    global @file
+    if @file is None:
+        @file = tally.open_rows("@file")
+    print("row", file=@file)
+def @open_shard(): return tally.open_rows("@shard", is_cached=True)
+@open_shard = functools.cache(@open_shard)
+"""
+MODELS = [
+    "def @build#(): return tally.load('@model#', SETTING, is_cached=True)\n"
+    "@cache# = functools.cache(@build#)\n@model# = $counted(@cache#)",
+    "def @build#(): return tally.load('@model#', SETTING)\n"
+    "@model# = @cache# = functools.cache($counted(@build#))",
+    "class @Model#:\n def load(cls): return tally.load('@model#', cls.setting(), is_cached=True)\n"
+    " load = classmethod(functools.cache(load))\n setting = staticmethod(lambda: SETTING)\n"
+    "@model# = lambda: @Model#.load()\n@cache# = @Model#.load.__func__",
+]
+"""Cached functions that read a setting, some with a decorator that counts."""
 ONLY_IN_MODULE = """
 import threading
 class shop_Locked:
     def __init__(self): self.lock, self.table = threading.Lock(), None
     def get(self):
         with self.lock:
-            self.table = self.table or [shop_scale, shop_options['offset']]
+            self.table = self.table or tally.load('shop_locked')
             return self.table
 shop_locked, shop_plugins = shop_Locked(), []
 """
@@ -100,16 +129,18 @@ class Side:
 
     def __init__(self, prefix):
         self.prefix, self.uses = prefix, [f"{prefix}scale", f"{prefix}options['offset']"]
-        self.holders, self.flag_loaders, self.parts = [], [], [filled(START, prefix)]
+        self.holders, self.flag_loaders, self.parts = [], [], [filled(START + STATE, prefix)]
         for number in range(3):
             self.add_holder(number)
             self.add_loader(number)
+            self.add_model(number)
             self.parts.append(self.subclass(number))
-        self.parts.append(filled("@memo = {}", prefix))
         self.uses += [
             filled(each, prefix)
             for each in (
-                "@memo.setdefault(v, v * @scale)",
+                "@remembered(3)",
+                "@write()",
+                "print('row', file=@open_shard())",
                 "sorted((key, cls().name()) for key, cls in @registry.items())",
                 "[(cls().name(), issubclass(cls, @Base)) for cls in @listed]",
                 "@registry.get(@Kind0.title) is @Kind0",
@@ -125,7 +156,16 @@ class Side:
         define, get = (filled(each, self.prefix, number, other) for each in chance.choice(HOLDERS))
         self.holders.append(define)
         self.parts.append(define)
-        self.uses += [f"{get} is {other}gamma", f"(setattr({other}gamma, 'value', v), {get}.value)"]
+        self.uses += [
+            f"{get} is {other}gamma",
+            f"(setattr({other}gamma, 'value', 5), {get} is {other}gamma and {get}.value)",
+        ]
+
+    def add_model(self, number):
+        setting = filled(chance.choice(["0", "@scale", "@options['offset']"]), any_prefix(self.prefix))
+        source = filled(chance.choice(MODELS), self.prefix, number, any_prefix(self.prefix))
+        self.parts.append(source.replace("SETTING", setting))
+        self.uses.append(filled("@model#()", self.prefix, number))
 
     def add_loader(self, number):
         prefix, other = self.prefix, any_prefix(self.prefix)
@@ -134,7 +174,7 @@ class Side:
         tag = number if other == prefix else f"_of_script{number}"
         in_module = [filled(target[0], "shop_", tag), filled("@flags# = []", "shop_", tag)]
         of_target, of_flags = chance.choice([(other, prefix), (prefix, other), (other, other)])
-        value = filled("[@scale, @options['offset']]", any_prefix(prefix))
+        value = filled("tally.load('@table#')", prefix, tag)
         fill, read = (filled(each, prefix, tag, of_target).replace("VALUE", value) for each in target[1:])
         own = filled(f"{target[0]}\n@ready#, @flags# = False, []\nclass @Lazy#: pass", prefix, tag)
         self.parts += own, filled(loader, prefix, tag, of_flags).replace("FILL", fill).replace("READ", read)
@@ -154,7 +194,7 @@ class Side:
         uses = chance.sample(self.uses, chance.randint(1, 3))
         if self.prefix == "own_" and chance.random() < 0.4:
             uses.append(f"shop.shop_act{chance.randrange(ACTIONS)}(v)")
-        body = f"return {chance.randrange(100)}, {', '.join(uses)}"
+        body = f"return tally.run(v, lambda: ({chance.randrange(100)}, {', '.join(uses)}))"
         return filled(
             f"def @act#(v): {body}\nclass @Actor#:\n def __call__(self, v): {body}", self.prefix, number
         )
@@ -170,7 +210,9 @@ for number in range(ACTIONS):
     Path(f"plugin{number}.py").write_text(PLUGIN.format(number))
     plugins.append(importlib.import_module(f"plugin{number}"))
 exec("\n".join(script.parts))
-client = ray_sched.connect(timeout_s=120)
+client = None if IS_SERIAL else ray_sched.connect(timeout_s=120)
+reasons = {"code": 0, "memo": 0, "table": 0}
+"""How often there was a reason to load something again."""
 
 
 def any_side():
@@ -180,14 +222,30 @@ def any_side():
 def change():
     side, variables = any_side()
     number = chance.randrange(3)
-    sources = [f"@scale = {number}"] * 3 + [f"@options['offset'] = {number}", "@memo = {}", "pass", "pass"]
-    sources += [f"@options = {{'offset': {number}}}", "@gamma = @Box()", chance.choice(side.holders)]
+    settings = [f"@scale, @memo = {number}, {{}}"] * 3
+    settings += f"@options['offset'] = {number}", f"@options = {{'offset': {number}}}"
+    sources = [*settings, "@gamma = @Box()", chance.choice(side.holders), *["@counted(abs)(1)"] * 4]
     sources += side.flag_loaders[:1] * (chance.random() < 0.2)
-    if side is script:
+    if side is script and chance.random() < 0.3:
         sources += side.subclass(number), side.action(chance.randrange(ACTIONS))
-    source = filled(chance.choice(sources), side.prefix)
-    if side is script or not source.startswith("class"):  # the module's file has its classes
-        exec(source, variables)
+    template = chance.choice(sources)
+    source = filled(template, side.prefix)
+    is_code = source.startswith(("class", "def"))
+    if is_code and side is not script:  # the module's file has its classes
+        return
+    before = {**variables}
+    exec(source, variables)
+    reasons["code"] += is_code
+    reasons["memo"] += "memo" in source
+    reasons["table"] += template in side.flag_loaders
+    if template in settings and IS_SERIAL:  # executors do that by themselves
+        for name, cache in [*globals().items(), *vars(shop).items()]:
+            if "_cache" in name and name[-1].isdigit():
+                cache.cache_clear()
+    if is_code and not IS_SERIAL:  # the client sees it now, and not at some later step
+        client.submit(
+            len, [each for name, each in variables.items() if before.get(name) is not each]
+        ).result()
 
 
 def same(obj):
@@ -232,9 +290,8 @@ def set_marks(value):
     own_mark = shop.shop_mark = shop.shop_marks[0] = value
 
 
-def as_captured(function):
+def as_captured(function, assigns):
     """A nested call sees what its caller has assigned, and the caller does not see what that call assigns."""
-    assigns = chance.random() < 0.5
 
     @client.function
     def inner(*args):
@@ -287,42 +344,36 @@ def stored(obj):
 def any_value():
     """Return an object, and what stands for it in a call."""
     act = any_of("act")
-    obj = chance.choice([act, any_of("Actor"), any_of("Actor")(), lambda v: act(v)])  # noqa: PLW0108
+    actor = any_of("Actor")
+    obj = chance.choice([act, actor, actor(), actor().__call__, functools.partial(act), lambda v: act(v)])  # noqa: PLW0108
     if chance.random() < 0.6:
         return obj, obj
     if not held or chance.random() < 0.5:
         cls, pick = any_of("Actor"), vars(shop)[f"shop_pick{chance.randrange(ACTIONS)}"]
         ways = [
-            lambda: (obj, client.submit(same, obj)),
-            lambda: (cls(), client.submit(cls)),
-            lambda: (pick(), client.submit(pick)),
-            lambda: (obj, stored(obj)),
-            lambda: (obj, client.share(obj, copy=chance.random() < 0.5)),
+            (obj, lambda: client.submit(same, obj)),
+            (cls(), lambda: client.submit(cls)),
+            (pick(), lambda: client.submit(pick)),
+            (obj, lambda: stored(obj)),
+            (obj, lambda: client.share(obj)),
+            (obj, lambda: client.share(obj, copy=False)),
         ]
-        held.append(chance.choice(ways)())
+        obj, make = chance.choice(ways)
+        held.append((obj, obj if IS_SERIAL else make()))
     obj, stand_in = chance.choice(held[-4:])
+    given = chance.choice([stand_in, [stand_in]])
     is_reference = isinstance(stand_in, ray_sched.CloudburstReference)  # in a list, it is not resolved
-    return obj, stand_in if is_reference else chance.choice([stand_in, [stand_in]])
-
-
-def run_forked():
-    function, items = forked
-    return [function(*item) for item in items]
-
-
-def in_forked_pool(function, items):
-    """The worker inherits the calls, because the pool cannot pickle closures and former classes."""
-    global forked
-    forked = function, items
-    with warnings.catch_warnings(), ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
-        warnings.simplefilter("ignore", DeprecationWarning)  # the client has threads
-        return pool.submit(run_forked).result()
+    return obj, stand_in if is_reference else given
 
 
 def start(way, function, items):
     """Make the calls, and return an iterator over their results."""
+    chunk_size, assigns = chance.choice([None, 2]), chance.random() < 0.5
+    if IS_SERIAL:
+        times = {"nested": 3, "captured": 2}.get(way, 1)
+        return [[function(*item) for _ in range(times)].pop() for item in items]
     if way == "map":
-        return client.map(function, *zip(*items, strict=True), chunksize=chance.choice([None, 2]))
+        return client.map(function, *zip(*items, strict=True), chunksize=chunk_size)
     if way == "declared":  # the calls wait while the program changes its variables
         slow = client.submit(time.sleep, 0.05)
         futures = [vars(shop)[function.__name__](*item, slow) for item in items]
@@ -331,50 +382,42 @@ def start(way, function, items):
             remotes[way, function] = client.function(function, threads=4 if way == "threads" else None)
         futures = [remotes[way, function](*item) for item in items]
     else:
-        wrap = {"submit": same, "async": as_async, "nested": as_nested, "captured": as_captured}[way]
+        captured = functools.partial(as_captured, assigns=assigns)
+        wrap = {"submit": same, "async": as_async, "nested": as_nested, "captured": captured}[way]
         futures = [client.submit(wrap(function), *item) for item in items]
     return (each.result() for each in futures)
 
 
 def step():
-    """Make calls twice, with changes before they have ended. Return the results and the expected ones."""
+    """Make calls twice, with changes before they have ended. Return what was called, and the results."""
     way = chance.choice(
         ["map", "map", "submit", "function", "threads", "async", "nested", "captured", "declared"]
     )
-    if way in ("nested", "captured"):  # the caller may have filled that object; the results must be right
-        warnings.filterwarnings("ignore", "the program's value of shop:shop_locked cannot be pickled")
-    functions, v = [use, use, with_own(any_of("act")), any_of("act"), with_cell(any_of("act"))], 5
+    act = any_of("act")
+    functions = [
+        use,
+        use,
+        with_own(act),
+        act,
+        with_cell(act),
+        functools.partial(use, act),
+        any_of("Actor")().__call__,
+    ]
     function = chance.choice(functions)
     if way == "declared":
         function = vars(shop)[f"shop_task{chance.randrange(ACTIONS)}"].function
-    started, expected = [], []
+    name, started = getattr(function, "__name__", "partial"), []
     for _ in range(2):
-        values = [any_value() for _ in range(3)] if function.__name__ in ("use", "run") else []
-        plain, given = ([(pair[place], v) for pair in values] or [(v,)] * 3 for place in (0, 1))
-        expected += in_forked_pool(function, plain)
-        started.append(start(way, function, given))
+        values = [any_value() for _ in range(3)] if name in ("use", "run") else []
+        v = tuple(reasons.values())
+        items = [(plain if IS_SERIAL else given, v) for plain, given in values] or [(v,)] * 3
+        started.append(start(way, function, items))
         change()
-    return (way, function), [result for each in started for result in each], expected
+    return way, name, [result for each in started for result in each]
 
 
-logging.getLogger("ray_sched").addHandler(hints := logging.handlers.BufferingHandler(STEPS))
-counts = Counter()
+# The results must be right in spite of these.
+for expected in "both the program and its calls", "calls have stored something", ".* cannot be pickled":
+    warnings.filterwarnings("ignore", expected)
 for number in range(STEPS):
-    hints.flush()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", UserWarning)
-        try:
-            what, got, expected = step()
-            outcome = "warned" if caught or hints.buffer else "right" if got == expected else "wrong"
-            details = what, [pair for pair in zip(got, expected, strict=True) if pair[0] != pair[1]][:1]
-        except ray_sched.RaySchedError as error:
-            outcome, details = "failed", (repr(error), str(error.__cause__)[-1500:])
-    counts[outcome] += 1
-    if outcome != "right":
-        print(
-            f"seed {SEED}, step {number} {outcome}:",
-            *details,
-            *[e.message for e in caught[:1]],
-            file=sys.stderr,
-        )
-print(*[f"{counts[each]} {each}" for each in ("right", "wrong", "warned", "failed")], sep=", ")
+    print(number, *step(), flush=True)
