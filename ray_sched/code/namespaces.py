@@ -67,7 +67,8 @@ class SentBinding(NamedTuple):
 
     place: Place
     stamp: bytes
-    count: int = 0
+    changes: int = 0
+    """How often the program had changed it."""
     key: str = ""
     """That of its value; "" if the stamp is a mark."""
 
@@ -97,7 +98,7 @@ class SentVariables:
             if name.endswith("/") and not name.endswith(f"{CHECKSUM}/"):
                 self.entries[Place.parse(name)] = []
         entries = [_entry(name, stamp) for name, stamp in sent.items() if name not in self.notes]
-        self.counts = {entry.place: entry.count for entry in entries if entry.key}
+        self.counts = {entry.place: entry.changes for entry in entries if entry.key}
         for entry in sorted(entries, key=self.has_code):
             self.entries.setdefault(entry.place._replace(name=""), []).append(entry)
 

@@ -446,7 +446,8 @@ class _Pickler(pickling.ByName):
         if type(definition) is CellType:
             return CellType, (), None, None, [CELL]
         if type(definition) is CACHED:
-            return *REDUCERS[CACHED](definition), None, None, []
+            make, arguments = REDUCERS[CACHED](definition)
+            return make, arguments, None, None, []
         make, arguments, (attributes, state), _, _, set_state = self._reduce(definition)
         found.needs_modules = self.needs_modules
         if type(definition) is FunctionType:

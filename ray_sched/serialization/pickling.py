@@ -53,7 +53,7 @@ ALIASES: Final = (NewType, getattr(typing, "TypeAliasType", NewType))
 """The classes of the names that a script gives to types."""
 ENUM_MEMBERS: Final = "members"
 """A key in the part of a class's state that cloudpickle ignores: the attributes of each member of an enum."""
-from_script: Final[WeakSet[FunctionType]] = WeakSet()
+from_script: Final[WeakSet[Any]] = WeakSet()
 """On an executor: the functions that were unpickled with `SCRIPT_MARK`, and their copies."""
 sent_classes: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
 """By identity: the classes that this process has defined, and then pickled."""

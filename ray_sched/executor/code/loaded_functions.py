@@ -490,7 +490,7 @@ class Functions:
         sent = SentVariables(value)
         program = self._entered(value, sent)
         self.loading_since = time.monotonic()
-        mirror = program and program.imports.mirror
+        mirror = None if program is None else program.imports.mirror
         if mirror is not None and self._key_in_release is not None:
             mirror.is_fixed = True
         made, version = self._object_in(value, sent, mirror, is_private=is_private(name))
@@ -503,7 +503,7 @@ class Functions:
             call,
             program,
             library=library,
-            variables=version and version.variables,
+            variables=None if version is None else version.variables,
             data_bytes=value.data_bytes,
             needs=value.needs[:],
             is_usual=not hasattr(call, "is_async"),

@@ -106,7 +106,7 @@ class FunctionVariables:
     def slot_of(self, binding: Binding) -> Slot | None:
         """Return the active slot of a variable; None if the function does not reach it."""
         variable = self.reach.by_key.get(binding.key)
-        return variable and variable.active
+        return None if variable is None else variable.active
 
 
 class SavedVariables(NamedTuple):

@@ -267,7 +267,7 @@ class LoadedPrograms:
 
     def state(self, variables: FunctionVariables | None, depth: int) -> ProcessState:
         """Return the current program and a running function's variables, as `resume` takes them."""
-        return self.current, variables and variables.mirror.save(variables, depth)
+        return self.current, None if variables is None else variables.mirror.save(variables, depth)
 
     def is_in(self, program: LoadedProgram | None, saved: SavedVariables | None) -> bool:
         """Return whether running calls would not notice `resume`."""

@@ -587,7 +587,8 @@ class RunThread:
             for request in () if for_reader else function.requests:
                 request.noted().has_waited = True
             version = function.requests[0].version if function.requests else None
-            needs = programs and programs.state(version and version.variables, function.depth)
+            variables = None if version is None else version.variables
+            needs = None if programs is None else programs.state(variables, function.depth)
             if parts.stack.begin_wait(function, needs, for_reader=for_reader):
                 function.changes = parts.settings.begin_wait()
                 given = function, function.waits
