@@ -45,9 +45,16 @@ MAX_VARIABLES: Final = 10_000
 def has_identity(value: Any) -> bool:
     """Return whether code could tell an object from its copy. For a date or a path, it would not try."""
     kind: Any = type(value)
-    has_own_hash = kind.__hash__ is not None and kind.__hash__ is not object.__hash__  # a mock records `==`
-    is_value = has_own_hash and not is_own(str(kind.__module__))
-    return not is_value and not issubclass(kind, enum.Enum) and not is_code(value)
+    if issubclass(kind, enum.Enum) or is_code(value):
+        return False
+    if kind.__hash__ is None or kind.__hash__ is object.__hash__ or is_own(module := str(kind.__module__)):
+        return True
+    if module.partition(".")[0] in sys.stdlib_module_names:
+        return False
+    try:  # a tensor of PyTorch and a parameter of cvxpy have a hash of their own, and are still mutable
+        return bool(kind.__dictoffset__) or hash(value) == id(value)
+    except Exception:
+        return True
 
 
 def has_state(obj: Any) -> bool:

@@ -24,7 +24,7 @@ from ray_sched.code.contents import ChangeCounts
 from ray_sched.code.identities import is_definition
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.source_lines import lines_of
-from ray_sched.code.surroundings import log_levels, own_process_key
+from ray_sched.code.surroundings import ProcessSurroundings, log_levels, own_process_key
 from ray_sched.code.variables import VersionPickler
 from ray_sched.core.catalog.registry import FUNCTIONS, PROGRAM, RUN
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, OtherPythonError
@@ -91,7 +91,8 @@ def build_function(
         changes.free_walks()
     value.setup = _setup_by_name(body)
     value.lines.extend(lines_of(captured.functions))
-    if captured.may_keep_state or program.has_modules or value.HasField("mirror"):
+    has_initializer = bool(surroundings and ProcessSurroundings.parse(surroundings).initializer)
+    if captured.may_keep_state or program.has_modules or value.HasField("mirror") or has_initializer:
         # A function with `setup` does not load its model again because the script has edited other code.
         run = sources.namespace().partition(".")[0] if _keeps_state(body) else sources.namespace()
         value.variables.add(name=RUN, value=run.encode())

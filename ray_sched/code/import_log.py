@@ -24,6 +24,7 @@ _decoded: Final = lru_cache(1)(os.fsdecode)
 class ModuleImport(NamedTuple):
     folder: str
     time_ns: int
+    reloads: int = 0
 
 
 def working_directory() -> str:
@@ -47,7 +48,8 @@ class ImportLog:
     """A finder for `sys.meta_path` that finds nothing."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
-        _imports[name] = ModuleImport(working_directory(), time_ns())
+        reloads = import_of(name).reloads + (target is not None)
+        _imports[name] = ModuleImport(working_directory(), time_ns(), reloads)
 
 
 def import_of(module: str) -> ModuleImport:

@@ -20,10 +20,11 @@ from typing import Any, Final
 
 from ray_sched.code import sources
 from ray_sched.code.captured import Captured
+from ray_sched.code.contents import ChangeCounts
+from ray_sched.code.variables import VersionPickler
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.runtime import program_warnings
-from ray_sched.serialization import own_modules, pickling
-from ray_sched.serialization.values import PROTOCOL
+from ray_sched.serialization import own_modules
 
 MAX_BYTES: Final = 1_000_000
 """The limit for an initializer with its arguments, because each function of the program contains them."""
@@ -35,7 +36,7 @@ _NOT_FOR_CALLS: Final = frozenset({"ray", "ray_sched"})
 
 
 def pickled(initializer: Callable[..., object] | None, initargs: Iterable[Any]) -> bytes:
-    """Return a pickle of `(initializer, initargs)`; b"" without one. Raises InvalidArgumentError."""
+    """Return the initializer as a `Value`; b"" without one. Raises InvalidArgumentError."""
     if initializer is None:
         if initargs:
             raise InvalidArgumentError("initargs needs an initializer")
@@ -45,9 +46,13 @@ def pickled(initializer: Callable[..., object] | None, initargs: Iterable[Any]) 
     if inspect.iscoroutinefunction(initializer):
         raise InvalidArgumentError("initializer must not be async: use `setup` for that")
     try:
-        arguments = tuple(initargs)
-        sources.need(Captured(functools.partial(initializer, *arguments)).imports)
-        body = pickling.ByName(PROTOCOL).dumps((initializer, arguments))
+        call = functools.partial(initializer, *initargs)
+        captured = Captured(call)
+        sources.need(captured.imports)
+        captured.variables, captured.owners = {}, {}  # it gets those of modules from the first function
+        version = VersionPickler(captured, ChangeCounts(captured), may_split=False)
+        message = version.pickle(call, keeps_state=True, has_arguments=False)
+        body = message.SerializeToString(deterministic=True)
     except Exception as error:
         raise InvalidArgumentError(
             f"the initializer or its initargs cannot be pickled: {type(error).__name__}: {error}"

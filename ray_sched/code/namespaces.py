@@ -34,6 +34,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 # The first byte of a variable's stamp:
 VALUE: Final = b"@"
 """The variable's count of changes follows, and the key of its value."""
+RENEWED: Final = b"*"
+"""Like `VALUE`, for what a nested call's caller has changed. Each call gets it, whatever earlier ones did."""
 ORIGINAL: Final = b"."
 """The variable has what the import of its module has given it. A script's variable has no value."""
 NOT_SENT: Final = b"!"
@@ -53,8 +55,8 @@ received_digests: Final = WeakKeyDictionary[Any, str]()
 """On an executor: the `SentDefinition.digest` of each definition."""
 
 
-def stamp(count: int, key: str) -> bytes:
-    return VALUE + f"{count} {key}".encode()
+def stamp(count: int, key: str, *, is_renewed: bool = False) -> bytes:
+    return (RENEWED if is_renewed else VALUE) + f"{count} {key}".encode()
 
 
 def is_too_large(stamp: bytes) -> bool:
@@ -98,6 +100,7 @@ class SentVariables:
             if name.endswith("/") and not name.endswith(f"{CHECKSUM}/"):
                 self.entries[Place.parse(name)] = []
         entries = [_entry(name, stamp) for name, stamp in sent.items() if name not in self.notes]
+        self.renews = any(entry.stamp[:1] == RENEWED for entry in entries)
         self.counts = {entry.place: entry.changes for entry in entries if entry.key}
         for entry in sorted(entries, key=self.has_code):
             self.entries.setdefault(entry.place._replace(name=""), []).append(entry)
@@ -134,7 +137,7 @@ class SentVariables:
 
 
 def _entry(name: str, stamp: bytes) -> SentBinding:
-    if stamp[:1] != VALUE:
+    if stamp[:1] not in (VALUE, RENEWED):
         return SentBinding(Place.parse(name), stamp)
     count, _, key = stamp[1:].decode().partition(" ")
     return SentBinding(Place.parse(name), stamp, int(count), key)

@@ -59,6 +59,8 @@ class Manifest(NamedTuple):
     path: list[str]
     """Where the program looks for modules, without the folders of Python and its environment."""
     python: str
+    reloads: int = 0
+    """How often the program has reloaded a module. Executors then import again, even without an edit."""
 
 
 class Sources(NamedTuple):
@@ -258,7 +260,8 @@ def _collect(folder: str) -> Sources:
     _collected.clear()
     _collected.update({file: _stamp_of(file) for file in files.values() if file.suffix == ".py"})
     is_release = own_modules.copy_of is not Path  # its files are new, but never change
-    manifest = Manifest(folder, origins, [*own_path()], PYTHON)
+    reloads = sum(import_of(name).reloads for name in sys.modules.copy() if name.partition(".")[0] in origins)
+    manifest = Manifest(folder, origins, [*own_path()], PYTHON, reloads)
     packed = pack(manifest, files, None if is_release else _import_folders(manifest))
     edited = frozenset(
         name

@@ -109,15 +109,15 @@ class VersionPickler:
         pickled = _Pickler.run(self, root, refers=keeps_state or has_arguments, is_function=True)
         self._add(pickled)
         for value in pickled.values if has_arguments else ():
-            self._mark_as_argument(value)
+            self._mark_as_renewed(value)
         self._message.named = pickled.body
         self._message.mirror.has_caches = bool(self.captured.caches)
         return self._message
 
-    def _mark_as_argument(self, value: _Value) -> None:
-        self._added_values[value.key].is_argument = True
+    def _mark_as_renewed(self, value: _Value) -> None:
+        self._added_values[value.key].is_renewed = True
         for each in value.pickled.values:
-            self._mark_as_argument(each)
+            self._mark_as_renewed(each)
 
     # --- values ---
 
@@ -240,7 +240,11 @@ class VersionPickler:
     def _add_stamped(self, binding: Binding, value: _Value, place: Place | None = None) -> bytes:
         """Add a variable's value, and return the variable's stamp."""
         self._add_value(value, place)
-        return namespaces.stamp(self.changes.count(binding), value.key)
+        version = unpickling.running()
+        is_renewed = bool(version and version.variables and version.variables.has_changed(binding))
+        if is_renewed:
+            self._mark_as_renewed(value)
+        return namespaces.stamp(self.changes.count(binding), value.key, is_renewed=is_renewed)
 
     def _add_received(self, binding: Binding) -> bytes:
         """Add the constant that a variable had before a call gave it an unpicklable value. Return its stamp.

@@ -441,7 +441,7 @@ def is_named(code: Any) -> bool:
     """Return whether the program's script or module has a class or function under its own name."""
     if code in (named_classes if isinstance(code, type) else from_script):
         return True
-    return find_in(sys.modules.get(code.__module__), code.__qualname__) is code
+    return find_in(sys.modules.get(code.__module__), getattr(code, "__qualname__", "")) is code
 
 
 def _members_of(cls: Any) -> Mapping[str, enum.Enum]:
@@ -519,8 +519,12 @@ def _reduce_code(code: CodeType) -> Any:
 
 def _reduce_cached(function: Any) -> Any:
     """Pickle a function with `functools.lru_cache` as others: by its name, or with its code."""
-    if not own_modules.is_own(function.__module__):
-        return function.__qualname__
+    name = getattr(function, "__qualname__", "")  # that of a partial function has none
+    if (
+        not own_modules.is_own(function.__module__)
+        and find_in(sys.modules.get(function.__module__), name) is function
+    ):
+        return name
     note_code(function)
     return functools.lru_cache(**function.cache_parameters()), (function.__wrapped__,)
 

@@ -251,22 +251,22 @@ class Mirror(_message.Message):
     def __init__(self, variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., values: _Optional[_Iterable[_Union[SentValue, _Mapping]]] = ..., definitions: _Optional[_Iterable[_Union[SentDefinition, _Mapping]]] = ..., is_alone: bool = ..., is_from_executor: bool = ..., has_caches: bool = ..., only_reads: bool = ...) -> None: ...
 
 class SentValue(_message.Message):
-    __slots__ = ("key", "body", "home", "has_state", "has_code", "is_argument", "data_bytes")
+    __slots__ = ("key", "body", "home", "has_state", "has_code", "is_renewed", "data_bytes")
     KEY_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
     HOME_FIELD_NUMBER: _ClassVar[int]
     HAS_STATE_FIELD_NUMBER: _ClassVar[int]
     HAS_CODE_FIELD_NUMBER: _ClassVar[int]
-    IS_ARGUMENT_FIELD_NUMBER: _ClassVar[int]
+    IS_RENEWED_FIELD_NUMBER: _ClassVar[int]
     DATA_BYTES_FIELD_NUMBER: _ClassVar[int]
     key: str
     body: bytes
     home: str
     has_state: bool
     has_code: bool
-    is_argument: bool
+    is_renewed: bool
     data_bytes: int
-    def __init__(self, key: _Optional[str] = ..., body: _Optional[bytes] = ..., home: _Optional[str] = ..., has_state: bool = ..., has_code: bool = ..., is_argument: bool = ..., data_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, key: _Optional[str] = ..., body: _Optional[bytes] = ..., home: _Optional[str] = ..., has_state: bool = ..., has_code: bool = ..., is_renewed: bool = ..., data_bytes: _Optional[int] = ...) -> None: ...
 
 class SentDefinition(_message.Message):
     __slots__ = ("identity", "skeleton", "state", "digest", "code", "values", "is_globals", "is_named")

@@ -16,6 +16,11 @@ class LazySettings:
     def __getattr__(self, name):
         raise RuntimeError("the settings are not configured")
 settings = LazySettings()
+class Parameter:
+    def __hash__(self): return 1
+class Slotted:
+    __slots__ = ()
+    def __hash__(self): return id(self)
 """
 MODULES = {
     "settings.py": (Path(__file__).with_name("scripts") / "settings.py").read_text(),

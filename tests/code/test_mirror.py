@@ -109,6 +109,36 @@ assert call(lambda: (Model().load(), Model().name(), Model.__doc__)) == (first, 
 del Model.name
 assert call(lambda: (Model().load(), hasattr(Model, "name"))) == (first, False)
 """,
+    "objects of a package with a hash of their own stay shared": """
+from framework.conf import Parameter, Slotted
+for kind in Parameter, Slotted:
+    parameter = kind()
+    problem = [parameter]
+    call(lambda: len(problem))
+    assert call(lambda: problem[0] is parameter)
+""",
+    "a decorator's memo": """
+def remembering(function):
+    memo = {}
+    return functools.wraps(function)(lambda: memo.setdefault("key", function()))
+@remembering
+def load(): return new()
+assert are_same([call(load), call(load), call(lambda: load())])
+""",
+    "a cache around a partial function or an installed one": """
+of_partial, of_installed = functools.cache(functools.partial(os.urandom, 8)), functools.cache(os.urandom)
+assert are_same(call(lambda: (of_partial(), of_installed(8), t))[:2] for t in range(3))
+""",
+    "a reload without an edit": """
+import looking
+def load():
+    looking.MINIMUM = looking.MINIMUM or new()
+    return looking.MINIMUM
+first = call(load)
+assert call(load) == first
+importlib.reload(looking)
+assert call(load) != first
+""",
     "a deleted variable": """
 sum = lambda items: "own"
 same(lambda: sum([1]))

@@ -36,6 +36,29 @@ class Reader:
 def outer(): return client.submit(Reader().read().read).result()
 print(*[type(client.submit(each).result()) is Reader for each in (Reader().read, outer)])
 """
+CHANGED_BY_BOTH = """
+scale, items = 1, []
+def inner(_=None):
+    global scale
+    scale *= 2
+    items.append(1)
+    return scale, len(items)
+def outer():
+    global scale
+    scale, items[:] = 10, [0]
+    return {client.submit(inner).result(), *client.map(inner, range(20))}
+print({each for _ in range(6) for each in client.submit(outer).result()})
+"""
+INITIALIZED = """
+import functools, os
+options = {"name": "small", "threshold": 0}
+@functools.cache
+def weights(): return os.getpid()
+def warm_up(): weights(), options["name"]
+def predict(): return options["threshold"], weights.cache_info().currsize
+with ray_sched.connect(initializer=warm_up) as initialized:
+    print(*[initialized.submit(predict).result() for options["threshold"] in (1, 2)])
+"""
 IN_ONE_PROCESS = """
 import asyncio, os
 async def slowly():
@@ -66,6 +89,8 @@ def test_a_query_of_pandas_finds_its_variable(program: Program) -> None:
     [
         pytest.param(NESTED, "True {0}", id="nested calls load once and leave their callers alone"),
         pytest.param(WITH_OPEN_FILE, "True True", id="an open file does not fail results and nested calls"),
+        pytest.param(CHANGED_BY_BOTH, "{(20, 2)}", id="each nested call gets what its caller has changed"),
+        pytest.param(INITIALIZED, "(1, 1) (2, 1)", id="an initializer fills a cache and freezes no setting"),
         pytest.param(IN_ONE_PROCESS, "True True", id="calls that only read overlap with other values"),
     ],
 )

@@ -81,7 +81,7 @@ class DerivedState:
             if not new.layer.is_from_executor:
                 self._warn(
                     f"both the program and its calls change {variable}, so the program's value has replaced "
-                    "what calls had stored there: use separate variables, or return the value"
+                    "what calls had stored there, and clears no cache that reads it: use separate variables"
                 )
         elif variable.is_setting and not new.layer.is_from_executor:
             variable.replaced_at = next(clock)
@@ -117,7 +117,7 @@ class DerivedState:
         latest = max((each.replaced_at for each in settings), default=0)
         for variable in reach.variables:
             slot = variable.active
-            if slot is None or slot.unchanged_at > latest or variable in self._warned:
+            if slot is None or slot.unchanged_at > latest or variable.is_kept or variable in self._warned:
                 continue
             newer = [
                 each

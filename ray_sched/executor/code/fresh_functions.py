@@ -7,7 +7,7 @@ a copy of these. Large arrays share their memory with the copy until one of them
 What exists once in a process stays from call to call: modules, classes, global variables, and results that
 `functools.cache` keeps. So do default values that are global variables, sentinels, and memmaps
 that write to their files, and `nonlocal` variables that global variables or classes reach, too.
-A function with `setup` keeps everything.
+A function with `setup` keeps everything, and so does a named function with a decorator.
 
 All copies share the large containers that the code only reads (`read_only.py`). If the other objects have
 more than `MAX_BYTES` besides arrays, they may take long to load. So the next call uses the same copy again,
@@ -51,7 +51,7 @@ from ray_sched.runtime.served import Served
 from ray_sched.serialization import arrays
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.serialization.own_modules import is_own
-from ray_sched.serialization.pickling import from_script, installed_variable, take_if_large
+from ray_sched.serialization.pickling import from_script, installed_variable, is_named, take_if_large
 
 MAX_BYTES: Final = 1 << 16
 HINT_AFTER_S: Final = 1.0
@@ -67,6 +67,8 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
     This is the same function if it carries nothing that can be changed, or cannot be copied.
     """
     if type(function) is FunctionType and not function.__closure__ and not parts_of(function):
+        return function
+    if _is_decorated(function):
         return function
     shared: Collection[int] = ()
     try:
@@ -94,6 +96,12 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
     with suppress(ValueError, TypeError):  # some functions have no signature
         call.__signature__ = read_signature(function)  # type: ignore[attr-defined]
     return call
+
+
+def _is_decorated(function: Any) -> bool:
+    """Return whether a decorator has made a named function. What it holds, such as a memo, stays."""
+    has_name = type(function) is FunctionType and "<" not in function.__qualname__ and is_named(function)
+    return has_name and bool(function.__closure__) and "__wrapped__" in vars(function)
 
 
 def _dumped(function: Any, shared: Collection[int]) -> tuple[_CopyPickler, io.BytesIO, list[memoryview]]:

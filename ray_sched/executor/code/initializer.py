@@ -9,15 +9,19 @@ from __future__ import annotations
 import sys
 from typing import Any, Final
 
-from ray_sched.code.bindings import Place
-from ray_sched.code.captured import CONSTANTS, is_code, is_special
+from ray_sched.code.bindings import MISSING, Place
+from ray_sched.code.captured import is_code, is_special
+from ray_sched.code.namespaces import SentVariables
+from ray_sched.core.catalog.registry import RUN
 from ray_sched.errors import RaySchedError
-from ray_sched.executor.code.mirror import Mirror
+from ray_sched.executor.code.mirror import CheckChange, Mirror
 from ray_sched.executor.code.mirrored_variables import checksum
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import describe, kind_of
 from ray_sched.serialization import own_modules, pickler, pickling, unpickling
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
 
 _MARK: Final = "__initializer__"
 """A namespace has this variable once it has got the initializer's. Calls may assign them afterwards."""
@@ -27,30 +31,39 @@ class Initializer:
     def __init__(self, settings: ProgramSettings) -> None:
         self._settings = settings
         self._has_run = False
+        self._variables: object = None
+        """Keeps what the initializer has loaded."""
         self._of_script: dict[str, Any] = {}
         self._of_modules: dict[Place, Any] = {}
 
-    def run(self, pickled: bytes) -> None:
-        """Run the initializer, unless it has succeeded before. Raises RaySchedError if it fails."""
-        if self._has_run or not pickled:
+    def run(self, sent: bytes, mirror: Mirror, run: str, check: CheckChange) -> None:
+        """Run the initializer in the namespace `run`, unless it has succeeded before.
+
+        Raises RaySchedError if it fails.
+        """
+        if self._has_run or not sent:
             return
-        version = unpickling.Version()
+        message, version = parse(cb.Value, sent), unpickling.Version()
+        message.variables.add(name=RUN, value=run.encode())
         try:
-            with nesting.importing(), unpickling.loading(version):
-                initializer, arguments = unpickling.load(pickled)
-            sent = _script_variables(version)
+            with nesting.importing():
+                initializer = mirror.load(SentVariables(message), message.named, version, 0, check)
             before = {place: (value, checksum(value)) for place, value in _module_variables().items()}
             with nesting.initializing(), self._settings.importing():
-                initializer(*arguments)
+                initializer()
         except (Exception, SystemExit) as error:
             text = describe(error).removeprefix(f"{kind_of(error)}: ")
             raise RaySchedError(f"its program's initializer has raised {kind_of(error)}: {text}") from error
         self._has_run = True
-        self._of_script = {
-            name: value
-            for name, value in _script_variables(version).items()
-            if name not in sent or sent[name] is not value or not (type(value) in CONSTANTS or is_code(value))
-        }
+        self._variables = version.variables
+        for variable in version.variables.reach.variables:
+            variable.is_kept = version.variables.has_changed(variable.binding)
+            if (
+                variable.is_kept
+                and type(variable.binding.holder) is dict
+                and variable.binding.get() is not MISSING
+            ):
+                self._of_script[variable.binding.name] = variable.binding.get()
         pickler.initialized.update(self._of_script)
         modules = {place.module for place in before}
         self._of_modules = {
@@ -66,11 +79,6 @@ class Initializer:
             if pickling.is_script(namespace) and namespace.get(_MARK) is not self:
                 namespace.update(self._of_script | {_MARK: self})
         mirror.keep(self._of_script, self._of_modules)
-
-
-def _script_variables(version: unpickling.Version) -> dict[str, Any]:
-    namespaces = filter(pickling.is_script, version.namespaces.values())
-    return {name: value for each in namespaces for name, value in each.items() if not is_special(name)}
 
 
 def _module_variables() -> dict[Place, Any]:

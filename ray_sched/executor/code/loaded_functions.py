@@ -287,7 +287,7 @@ class Functions:
             )
 
     def is_usual(self, name: str, code: int) -> bool:
-        """Return whether a function is loaded, and neither async nor a generator."""
+        """Return whether a function is loaded, and can run many items without `enter` in between."""
         loaded = self._pinned.get(name) or self._others.get(name)
         return loaded is not None and loaded.is_usual and loaded.code >= code
 
@@ -495,8 +495,11 @@ class Functions:
             mirror.is_fixed = True
         made, version = self._object_in(value, sent, mirror, is_private=is_private(name))
         if self._programs is not None and program is not None and version is not None:
-            self._programs.initializer.run(program.surroundings.initializer)
-            self._programs.initializer.share_variables(version, program.imports.mirror)
+            initializer, mirror = self._programs.initializer, program.imports.mirror
+            initializer.run(
+                program.surroundings.initializer, mirror, sent.run, self._programs.check_variables
+            )
+            initializer.share_variables(version, mirror)
         call = self._callable(made, library, is_cloudburst)
         return LoadedFunction(
             body,
@@ -506,7 +509,7 @@ class Functions:
             variables=None if version is None else version.variables,
             data_bytes=value.data_bytes,
             needs=value.needs[:],
-            is_usual=not hasattr(call, "is_async"),
+            is_usual=not hasattr(call, "is_async") and not sent.renews,
             is_cloudburst=is_cloudburst,
             is_stateless=is_cloudburst and _keeps_no_state(made),
             run=sent.run,

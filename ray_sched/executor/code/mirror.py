@@ -27,6 +27,7 @@ from ray_sched.code.captured import is_data
 from ray_sched.code.namespaces import (
     NOT_SENT,
     ORIGINAL,
+    RENEWED,
     LoadedPart,
     Loader,
     Namespace,
@@ -103,6 +104,11 @@ class FunctionVariables:
         holders = [self.namespace.holders.get(identity) for identity in self.sent.definitions]
         return not _have_changed([each.variables for each in holders if each and each.variables])
 
+    def has_changed(self, binding: Binding) -> bool:
+        """Return whether calls have changed one of the function's variables."""
+        variable = self.reach.by_key.get(binding.key)
+        return variable is not None and variable.active is not None and variable.has_changed(variable.active)
+
     def slot_of(self, binding: Binding) -> Slot | None:
         """Return the active slot of a variable; None if the function does not reach it."""
         variable = self.reach.by_key.get(binding.key)
@@ -170,14 +176,17 @@ class Mirror:
         """Return whether a function can run without `apply`. Each of its calls runs this."""
         if self.warnings:
             self.send_warnings()
-        return function.applied == (self.changes, depth)
+        return function.applied == (self.changes, depth) and not function.sent.renews
 
-    def apply(self, function: FunctionVariables, depth: int, check: CheckChange) -> MirrorLoader:
+    def apply(
+        self, function: FunctionVariables, depth: int, check: CheckChange, *, is_resumed: bool = False
+    ) -> MirrorLoader:
         """Assign a function's variables. Raises what `check`, importing and unpickling raise.
 
         Call `complete` afterwards, once the function itself is loaded.
         """
         update = MirrorLoader(self, function, Layer(depth, function.sent.is_from_executor), check)
+        update.is_resumed = is_resumed
         try:
             self._import_modules(function.sent)
             update.run()
@@ -280,7 +289,7 @@ class Mirror:
             self.changes += 1
             for variable, slot in saved.slots:
                 variable.activate(slot)
-            self.complete(self.apply(saved.function, saved.depth, lambda is_costly: None))
+            self.complete(self.apply(saved.function, saved.depth, lambda is_costly: None, is_resumed=True))
 
 
 class MirrorLoader(Loader):
@@ -291,6 +300,8 @@ class MirrorLoader(Loader):
         self.function = function
         self.layer = layer
         self.variables: dict[VariableKey, MirroredVariable] = {}
+        self.is_resumed = False
+        """Whether the call has begun, so that what it has changed must stay."""
         self.has_replaced = False
         """Whether an object was replaced that earlier calls have used."""
         self.values.update(function.with_function)
@@ -302,8 +313,7 @@ class MirrorLoader(Loader):
 
     def run(self) -> None:
         for key, sent in self.sent.values.items():
-            # An argument arrives as the program has sent it, even if it is also a variable.
-            loaded = self.find_value(key) if sent.is_argument else None
+            loaded = self.find_value(key) if sent.is_renewed and not self.is_resumed else None
             if loaded is not None and loaded.checksum and loaded.checksum != checksum(loaded.obj):
                 loaded.is_discarded = True
         for place, entries in self.sent.entries.items():
@@ -408,7 +418,7 @@ class MirrorLoader(Loader):
             return
         loaded = self.value(entry.key) if entry.key else None
         slot = earlier = variable.slots.get(self.layer)
-        if slot is None or slot.stamp != entry.stamp or not _is_same_value(slot.loaded, loaded):
+        if slot is None or not self._is_current(variable, slot, entry, loaded):
             slot = self._new_slot(variable, entry, loaded)
         if slot is variable.active:
             return
@@ -424,6 +434,13 @@ class MirrorLoader(Loader):
         if slot is not earlier:
             slot.initial = variable.binding.get()  # a class or a function may convert what it gets
         self._mirror.changes += 1
+
+    def _is_current(
+        self, variable: MirroredVariable, slot: Slot, entry: SentBinding, loaded: LoadedPart | None
+    ) -> bool:
+        if slot.stamp != entry.stamp or not _is_same_value(slot.loaded, loaded):
+            return False
+        return entry.stamp[:1] != RENEWED or self.is_resumed or is_same(variable.value_in(slot), slot.initial)
 
     def _new_slot(self, variable: MirroredVariable, entry: SentBinding, loaded: LoadedPart | None) -> Slot:
         value = variable.original if loaded is None else loaded.obj

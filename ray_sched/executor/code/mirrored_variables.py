@@ -64,9 +64,12 @@ class MirroredVariable:
         owner = getattr(self.binding.holder, "__qualname__", "")
         return f"{owner}.{self.binding.name}" if owner else self.binding.name
 
+    def value_in(self, slot: Slot) -> Any:
+        return self.binding.get() if slot is self.active else slot.value
+
     def has_changed(self, slot: Slot) -> bool:
         """Return whether calls have assigned the variable in a slot, or have changed its object."""
-        value = self.binding.get() if slot is self.active else slot.value
+        value = self.value_in(slot)
         if not is_same(value, slot.initial):
             return True
         return bool(slot.checksum) and checksum(value) != slot.checksum

@@ -106,7 +106,8 @@ class LoadedProgram:
         for other in others:
             imports = other.imports
             has_other_unsent = imports.unsent and other.manifest.path != self.manifest.path
-            if imports.was_active and not (imports.is_retired or has_other_unsent) and self._can_use(imports):
+            is_outdated = imports.is_retired or other.manifest.reloads != self.manifest.reloads
+            if imports.was_active and not (is_outdated or has_other_unsent) and self._can_use(imports):
                 imports.contents.update(self.imports.contents)
                 self.imports = imports
                 return
