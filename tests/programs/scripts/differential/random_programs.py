@@ -164,6 +164,8 @@ class Side:
     def add_model(self, number):
         setting = filled(chance.choice(["0", "@scale", "@options['offset']"]), any_prefix(self.prefix))
         source = filled(chance.choice(MODELS), self.prefix, number, any_prefix(self.prefix))
+        name = filled("@model#", self.prefix, number)
+        source = source.replace(f"'{name}'", repr(f"{name} {setting.removeprefix('shop.')}"))
         self.parts.append(source.replace("SETTING", setting))
         self.uses.append(filled("@model#()", self.prefix, number))
 
@@ -211,7 +213,8 @@ for number in range(ACTIONS):
     plugins.append(importlib.import_module(f"plugin{number}"))
 exec("\n".join(script.parts))
 client = None if IS_SERIAL else ray_sched.connect(timeout_s=120)
-reasons = {"code": 0, "memo": 0, "table": 0}
+SETTINGS = [prefix + name for prefix in ("own_", "shop_") for name in ("scale", "options['offset']")]
+reasons = dict.fromkeys(["code", "memo", "table", *SETTINGS], 0)
 """How often there was a reason to load something again."""
 
 
@@ -234,7 +237,10 @@ def change():
     if is_code and side is not script:  # the module's file has its classes
         return
     before = {**variables}
+    values = {name: eval(name, variables) for name in reasons if name.startswith(side.prefix)}
     exec(source, variables)
+    for name, value in values.items():
+        reasons[name] += eval(name, variables) != value
     reasons["code"] += is_code
     reasons["memo"] += "memo" in source
     reasons["table"] += template in side.flag_loaders
@@ -409,7 +415,7 @@ def step():
     name, started = getattr(function, "__name__", "partial"), []
     for _ in range(2):
         values = [any_value() for _ in range(3)] if name in ("use", "run") else []
-        v = tuple(reasons.values())
+        v = tuple(reasons.items())
         items = [(plain if IS_SERIAL else given, v) for plain, given in values] or [(v,)] * 3
         started.append(start(way, function, items))
         change()

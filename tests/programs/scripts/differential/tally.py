@@ -37,9 +37,9 @@ def needless(lines):
     Nested calls have their own variables, so there only the caches count that fill no variable.
     """
     latest, found = {}, []
-    for name, process, depth, is_cached, (code, memo, table), settings in map(json.loads, lines):
+    for name, process, depth, is_cached, reasons, _ in map(json.loads, lines):
         if is_cached or not depth:
-            state = settings, "memo" in name and memo, "table" in name and table
+            code, state = dict(reasons)["code"], [count for reason, count in reasons if reason in name]
             if latest.get((name, process, code)) == state:
                 found.append((name, process, depth, code))
             latest[name, process, code] = state
