@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from typing import Any, Final
 
-from ray_sched.code.bindings import MISSING, Place
+from ray_sched.code.bindings import Place
 from ray_sched.code.captured import is_code, is_special
 from ray_sched.code.namespaces import SentVariables
 from ray_sched.core.catalog.registry import RUN
@@ -58,12 +58,9 @@ class Initializer:
         self._variables = version.variables
         for variable in version.variables.reach.variables:
             variable.is_kept = version.variables.has_changed(variable.binding)
-            if (
-                variable.is_kept
-                and type(variable.binding.holder) is dict
-                and variable.binding.get() is not MISSING
-            ):
-                self._of_script[variable.binding.name] = variable.binding.get()
+            binding = variable.binding
+            if variable.is_kept and type(binding.holder) is dict and binding.name in binding.holder:
+                self._of_script[binding.name] = binding.get()
         pickler.initialized.update(self._of_script)
         modules = {place.module for place in before}
         self._of_modules = {
