@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.process_keys import CLOUDBURST, RELEASE
 from ray_sched.core.runs.events import MOVED_PIN
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import OtherPythonError, RaySchedError
 from ray_sched.executor.pool.control import ToProcess
 from ray_sched.executor.pool.own_functions import read_key
 from ray_sched.executor.pool.processes import Process, ProcessPool
@@ -54,6 +54,12 @@ class Pins:
         self._pins: dict[str, _Pin] = {}
         self._known = BoundedDict[str, tuple[str, float]](MAX_KNOWN)
         """The key of each function without a pin, and when it was read."""
+        self._of_other_python = BoundedDict[tuple[str, str], str](MAX_KNOWN)
+        """By name and key: why a function with bytecode of another Python cannot be loaded.
+
+        Only another program can repair it, and that has another key. The scheduler repeats such pins, and a
+        new process for each one would keep the executor from running calls.
+        """
 
     def key_of(self, function: str) -> str:
         """Return the key of the process that gets a function's messages. That process checks the key."""
@@ -83,6 +89,8 @@ class Pins:
             key, keeps_state = self._read(pin.name)
         except RaySchedError:
             return cb.EXECUTION_ERROR, ""
+        if reason := self._of_other_python.get((pin.name, key)):
+            return cb.EXECUTION_ERROR, reason
         earlier = self._pins.get(pin.name)
         if earlier is not None and earlier.key != key:
             self.unpin(pin.name)
@@ -95,6 +103,8 @@ class Pins:
         error, reason = answer or (cb.EXECUTION_ERROR, LOAD_CRASHED)
         if not error:
             self._pins[pin.name] = _Pin(key, pin.batching, keeps_state)
+        elif OtherPythonError.__name__ in reason and key not in (CLOUDBURST, RELEASE):
+            self._of_other_python[pin.name, key] = reason
         return error, reason
 
     def unpin(self, function: str) -> None:

@@ -3,6 +3,7 @@
 import json
 import os
 import time
+from unittest import mock
 
 import pytest
 
@@ -10,6 +11,8 @@ from ray_sched.errors import StoreDownError
 from ray_sched.executor.pool.pins import Pins
 from ray_sched.serialization.values import dumps
 from ray_sched.signatures.signature import SIGNATURES
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import internal_pb2 as internal
 from tests.executor.bench import chain
 from tests.waiting import eventually
 
@@ -90,3 +93,15 @@ def test_a_pin_is_not_loaded_again_in_the_process_of_the_earlier_program(bench, 
         assert not (tmp_path / "loads").exists()
     eventually(lambda: bench.result(bench.call("pinned")) == pid_of(bench, SECOND))
     assert (tmp_path / "loads").read_text().split() == [str(pid_of(bench, SECOND))]
+
+
+def test_a_function_of_another_python_gets_one_process_until_it_is_registered_again(bench):
+    pool, reason = mock.Mock(), "it cannot be loaded (OtherPythonError)"
+    pool.process_for.return_value.is_leaving = False
+    pool.ask.return_value.result.side_effect = [(cb.EXECUTION_ERROR, reason), (cb.NO_CLOUDBURST_ERROR, "")]
+    pins, pin = Pins(pool, bench.kvs, NEVER_S, print, is_release=False), internal.PinFunction(name="old")
+    register(bench, "old", abs, FIRST)
+    assert [pins.pin(pin) for _ in range(3)] == [(cb.EXECUTION_ERROR, reason)] * 3
+    assert pool.process_for.call_count == 1
+    register(bench, "old", abs, SECOND)
+    assert pins.pin(pin) == (cb.NO_CLOUDBURST_ERROR, "")
