@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from ray_sched.code.bindings import MISSING, OF_SCRIPT, Binding, Place
-from ray_sched.code.captured import CONSTANTS, is_data
+from ray_sched.code.bindings import OF_SCRIPT, Binding, Place
+from ray_sched.code.captured import CONSTANTS
 from ray_sched.code.contents import checksum_of
 from ray_sched.code.large_variables import LARGE_BYTES
-from ray_sched.code.namespaces import ORIGINAL, LoadedPart, clock
+from ray_sched.code.namespaces import LoadedPart, clock
 
 
 class Layer(NamedTuple):
@@ -101,22 +101,6 @@ class VariableHolder:
     variables: dict[str, MirroredVariable] = field(default_factory=dict)
     layer: Layer | None = None
     """Of a class or function: the layer of the latest call that has reached it."""
-
-
-def add_attributes_of_calls(holder: VariableHolder, place: Place) -> None:
-    """Give a slot to each attribute that calls have added, so that other layers do not see it."""
-    for name in [*getattr(holder.obj, "__dict__", ())]:
-        if name not in holder.variables and holder.layer is not None and is_data(holder.obj, name):
-            variable = MirroredVariable(Binding(holder.obj, name), place._replace(name=name), MISSING)
-            variable.active = variable.slots[holder.layer] = Slot(holder.layer, ORIGINAL, MISSING, MISSING)
-            holder.variables[name] = variable
-
-
-def have_changed(holders: list[VariableHolder]) -> bool:
-    """Return whether calls have changed or added any variable of these holders."""
-    for holder in holders:
-        add_attributes_of_calls(holder, Place(OF_SCRIPT, "", ""))
-    return any(each.was_changed_by_calls() for holder in holders for each in holder.variables.values())
 
 
 def is_same(one: Any, other: Any) -> bool:
